@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from nodeagent.machine.model import JsonObject
 
@@ -59,8 +59,18 @@ class NotKnownError(Exception):
         super().__init__(f"{source}: {reason}")
 
 
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True)
+class Fact(Generic[Value]):
+    """The name of a source, with the type of what it says: plain JSON, so mostly a TypedDict."""
+
+    name: str
+
+
 class Facts(Mapping[str, Any]):
-    """What was read of a machine, as plain JSON values by the name of their source.
+    """What was read of a machine, as plain JSON values by their source, or by its name.
 
     To ask for a source that could not be read raises NotKnownError, with the reason: a check that
     does not catch it is `unknown`, not wrong.
@@ -71,7 +81,14 @@ class Facts(Mapping[str, Any]):
         self.sources = dict(sources)
         self.unknown = dict(unknown)
 
-    def __getitem__(self, name: str) -> Any:
+    @overload
+    def __getitem__(self, source: Fact[Value]) -> Value: ...
+
+    @overload
+    def __getitem__(self, source: str) -> Any: ...
+
+    def __getitem__(self, source: Fact[Any] | str) -> Any:
+        name = source if isinstance(source, str) else source.name
         if name in self.sources:
             return self.sources[name]
         reason = self.unknown.get(name, "was not looked at")
@@ -86,6 +103,10 @@ class Facts(Mapping[str, Any]):
     def get(self, name: str, default: Any = None) -> Any:
         """Return what a source says, or `default` if it is not known."""
         return self.sources.get(name, default)
+
+    def known(self, source: Fact[Value]) -> Value | None:
+        """Return what a source says, for those who can do without; None if it is not known."""
+        return self.sources.get(source.name)
 
     def maybe(self, name: str) -> JsonObject:
         """Return what a source says, for those who can do without; {} if it is not known."""

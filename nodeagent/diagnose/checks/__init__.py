@@ -6,6 +6,8 @@ explains the other. The order of modules here has to be that of LAYERS in diagno
 The sources have no order: all are read at the same time.
 """
 
+from typing import Any
+
 from nodeagent.diagnose.checks import (
     agent,
     cloudinit,
@@ -38,7 +40,7 @@ from nodeagent.diagnose.facts import swarm as swarm_facts
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
-SOURCES: tuple[Source, ...] = (
+SOURCES: tuple[Source[Any], ...] = (
     *run_facts.SOURCES,
     *steps_facts.SOURCES,
     *recent_facts.SOURCES,

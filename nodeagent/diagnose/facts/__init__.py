@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.findings import Facts
+from nodeagent.diagnose.findings import Fact, Facts, Value
 from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, JsonObject
@@ -231,14 +231,13 @@ def since_boot_s(unit: Mapping[str, str], event: str) -> float:
 
 
 @dataclass(frozen=True)
-class Source:
+class Source(Fact[Value]):
     """One thing to look at. `read` returns plain JSON, or raises HostError for why it cannot."""
 
-    name: str
-    read: Callable[[Context], Any]
+    read: Callable[[Context], Value]
 
 
-def collect(sources: Sequence[Source], context: Context) -> Facts:
+def collect(sources: Sequence[Source[Any]], context: Context) -> Facts:
     """Read all sources at the same time. What fails or is late is unknown, with the reason.
 
     The time is limited for all together: TOTAL_TIMEOUT_S, or longer on a machine that is busy.
@@ -272,7 +271,7 @@ def collect(sources: Sequence[Source], context: Context) -> Facts:
     return Facts(values, unknown)
 
 
-def _read(source: Source, context: Context, answers: queue.Queue[Reading]) -> None:
+def _read(source: Source[Any], context: Context, answers: queue.Queue[Reading]) -> None:
     """Read one source, and put what came of it into `answers`."""
     value = None
     problem = ""

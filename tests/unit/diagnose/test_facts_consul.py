@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.diagnose import diagnose
-from nodeagent.diagnose.facts import Context, peers, swarm
+from nodeagent.diagnose.facts import Context, Source, peers, swarm
 from nodeagent.diagnose.facts import consul as consul_facts
 from nodeagent.errors import HostError
 from nodeagent.machine.probes import Answer
@@ -23,7 +23,7 @@ from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import make_spec
 
 ALL_SOURCES = (*consul_facts.SOURCES, *peers.SOURCES, *swarm.SOURCES)
-SOURCES = {source.name: source for source in ALL_SOURCES}
+SOURCES: dict[str, Source[Any]] = {source.name: source for source in ALL_SOURCES}
 UNITS = ("systemctl", "show")
 ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"
 INSPECT = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:/containers/consul/json"

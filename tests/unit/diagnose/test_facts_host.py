@@ -20,7 +20,9 @@ from tests.unit.diagnose.probes import FakeProbes
 
 GIB = 1 << 30
 ACCEPT = {"accept": None}
-SOURCES = {each.name: each for each in (*host_facts.SOURCES, *network_facts.SOURCES)}
+SOURCES: dict[str, Source[Any]] = {
+    each.name: each for each in (*host_facts.SOURCES, *network_facts.SOURCES)
+}
 
 # journalctl -k -o short-unix of a Debian 12 machine
 OOM = """\
@@ -72,7 +74,7 @@ UFW = """\
 
 
 def read(name: str, probes: FakeProbes) -> Any:
-    source: Source = SOURCES[name]
+    source: Source[Any] = SOURCES[name]
     return source.read(Context(probes))
 
 
