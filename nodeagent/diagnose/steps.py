@@ -5,8 +5,12 @@ Checks use it, and so does judge.py: what the agent has yet to do, nobody has do
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
+from functools import partial
+
 from nodeagent import paths
-from nodeagent.diagnose.findings import LAYERS, Facts
+from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, Patterns, note, warning
 from nodeagent.machine.model import JsonObject
 
 # Where the fault is that a step reports. Of two findings in one layer, that of a check comes first.
@@ -29,6 +33,7 @@ STEP_LAYERS = {
     "services": "swarm",
     "members": "swarm",
 }
+MAX_SENTENCE = 135  # characters of a step's sentence in a cause; the evidence has all of it
 _TO_COME = ("changing", "due", "held")  # states of a step that has something to do, and will
 
 
@@ -48,6 +53,56 @@ def find_step(facts: Facts, name: str) -> JsonObject:
         if each["name"] == name:
             return each
     return {}
+
+
+def by_step(
+    check_id: str,
+    layer: str,
+    about: str,
+    step: str,
+    *,
+    matching: str = "",
+    explains: Patterns = (),
+    requires: tuple[str, ...] = (),
+) -> Check:
+    """Declare a check whose subject a step judges already: see `step_findings`."""
+    judge = partial(step_findings, name=step, matching=matching, explains=explains)
+    return Check(check_id, layer, about, judge, requires)
+
+
+def step_findings(
+    facts: Facts, name: str, matching: str = "", explains: Patterns = ()
+) -> Iterator[Finding]:
+    """Yield what a step is blocked by or has to change, if its sentence has the regex `matching`.
+
+    What it waits for, and what fails, often passes: ag.status reports that once it has lasted.
+    """
+    step = find_step(facts, name)
+    if step.get("state") == "held":
+        yield note(cause=f"not checked: the step {name} comes {step['sentence']}")
+    elif step and re.search(matching, step["sentence"]):
+        yield from _trouble_of_step(facts, step, ("ag.status", *explains))
+
+
+def _trouble_of_step(facts: Facts, step: JsonObject, explains: Patterns) -> Iterator[Finding]:
+    """A change that is due counts where no agent is going to make it."""
+    name = step["name"]
+    sentence = step["sentence"][:MAX_SENTENCE]
+    evidence = (f"nodeagent plan: {name}: {step['sentence']}",)
+    if step["state"] == "blocked":
+        fix = (step["fix"],) if step["fix"] else ()
+        lasts = _is_at_work(facts)  # before the agent's start, it may only lack the network
+        yield Finding(cause=sentence, evidence=evidence, fix=fix, explains=explains, lasts=lasts)
+    elif step["state"] == "due":
+        is_paused = facts.maybe("agent").get("is_paused")
+        yield warning(
+            cause=f"the agent has yet to {sentence}",
+            evidence=evidence,
+            fix=("nodeagent resume" if is_paused else f"systemctl restart {paths.AGENT_UNIT}",),
+            explains=explains,
+            may_pass=_is_at_work(facts),
+            layer=STEP_LAYERS.get(name, "") if is_paused else "",
+        )
 
 
 def is_blocked(facts: Facts) -> bool:
