@@ -11,7 +11,13 @@ from nodeagent import paths
 from nodeagent.diagnose.advice import set_aside
 from nodeagent.diagnose.checks.consul_evidence import replace_database
 from nodeagent.diagnose.checks.engine_questions import Commands
-from nodeagent.diagnose.facts.databases import CONSUL, CONTAINERD, SYSTEM_ENGINE_ROOT
+from nodeagent.diagnose.facts.databases import (
+    CONSUL,
+    CONTAINERD,
+    DATABASES,
+    SYSTEM_ENGINE_ROOT,
+    Databases,
+)
 from nodeagent.diagnose.findings import Check, Facts, Finding
 
 # What is lost with a database, by the end of its path. All else is made again.
@@ -23,7 +29,7 @@ EXPLAINS = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status")
 
 
 def _databases(facts: Facts) -> Iterator[Finding]:
-    databases = facts.newer("databases", {"troubles": {}})
+    databases: Databases = facts.newer(DATABASES.name, {"troubles": {}})
     for path, trouble in databases["troubles"].items():
         losses = [loss for end, loss in LOSSES.items() if path.endswith(end)]
         yield Finding(
@@ -44,7 +50,7 @@ def _way_out(facts: Facts, path: str) -> Commands:
         unit = paths.SYSTEM_ENGINE_UNIT
     elif path == CONTAINERD:
         unit = "containerd.service"
-        if facts["databases"]["has_snapshots"]:
+        if facts[DATABASES]["has_snapshots"]:
             return (f"restore {path} from a backup: images and containers are lost without it",)
     return (
         f"systemctl stop {unit}",

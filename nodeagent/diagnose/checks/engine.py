@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
-from pathlib import Path
+from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.diagnose.checks import engine_config, engine_containers
@@ -18,26 +18,26 @@ from nodeagent.diagnose.checks.engine_questions import (
     LIVE,
     MOST_CHARACTERS,
     RESTART,
-    START,
     Commands,
     broken,
     config,
     directory_for_socket,
+    engine_log,
     flags,
     is_busy,
     is_running,
     last_words,
-    log_lines,
+    running_info,
     running_options,
     start_if_down,
     version,
     version_number,
-    without_option,
 )
-from nodeagent.diagnose.facts.engine import line_time
+from nodeagent.diagnose.facts.engine import CLASSIC, INFO, PING, line_time
+from nodeagent.diagnose.facts.engine_config import DATA_ROOT, ENGINE_SERVICE, PROGRAM, DataRoot
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
+from nodeagent.diagnose.steps import step_findings
 from nodeagent.machine.engine_program import CONSUL_TOKEN
-from nodeagent.machine.model import JsonObject
 from nodeagent.spec import engine_limits
 from nodeagent.spec.engine_keys import GRAPH_DRIVERS
 from nodeagent.spec.engine_options import CLASSIC_BEFORE, DEFAULT_DATA_ROOT
@@ -74,7 +74,7 @@ def _version(facts: Facts) -> Iterator[Finding]:
     if is_classic and version_number(facts) >= CLASSIC_BEFORE:
         yield _too_new_for_classic(facts, installed)
         return  # the one that still runs must not be restarted
-    running = facts.maybe("engine.info").get("version")
+    running = running_info(facts).get("version")
     if running and running != installed:
         yield note(
             cause=f"Docker Engine {installed} is installed, and {running} still runs",
@@ -102,7 +102,7 @@ def _build(facts: Facts) -> Iterator[Finding]:
     store = config(facts).get("cluster-store")
     if not store or version_number(facts) >= CLASSIC_BEFORE:
         return
-    has_consul = facts["engine.program"].get("has_consul") is not False
+    has_consul = facts[PROGRAM].get("has_consul") is not False
     reason, _ = engine_limits.refusal(
         {"cluster-store": store}, version(facts), has_consul=has_consul, is_classic=True
     )
@@ -120,7 +120,7 @@ def _data_root(facts: Facts) -> Iterator[Finding]:
 
     Images and containers that were left in another place are not lost; they are only not seen.
     """
-    root = facts["engine.root"]
+    root = facts[DATA_ROOT]
     path = root["path"]
     reason = _unusable_root(root, is_used=is_running(facts))
     if reason:
@@ -132,15 +132,16 @@ def _data_root(facts: Facts) -> Iterator[Finding]:
         )
         return
     old_images = sum(root["default_images"].values())
-    old_containers = root.get("default_containers", 0)
-    if (old_images or old_containers) and _is_empty(root):
+    old_containers = root["default_containers"]
+    is_empty = not any(root["images"].values()) and not root["containers"]
+    if (old_images or old_containers) and is_empty:
         yield warning(
             cause=f"the Engine's data is in {path} now: {old_containers} containers and "
             f"{old_images} images are left in {DEFAULT_DATA_ROOT}",
             evidence=(f"data-root: {path}",),
             fix=(f"ls {DEFAULT_DATA_ROOT}/containers",),
         )
-    path_in_use = facts.maybe("engine.info").get("root")
+    path_in_use = running_info(facts).get("root")
     if path_in_use and path_in_use != path and not root["entries"]:
         # Restarted as it is, the Engine would begin anew, without its containers and its Swarm.
         yield warning(
@@ -157,7 +158,7 @@ def _way_to_data(facts: Facts) -> Commands:
     It is started only where that has helped: without its disk it would begin anew in an empty
     directory. One that has done so already runs on if the disk cannot be mounted.
     """
-    root = facts["engine.root"]
+    root = facts[DATA_ROOT]
     path = shlex.quote(root["path"])
     place = shlex.quote(root["not_mounted"]) if root["not_mounted"] else ""
     if place and is_running(facts):
@@ -170,12 +171,7 @@ def _way_to_data(facts: Facts) -> Commands:
     return start_if_down(facts, (f"ls -ld {path}", f"findmnt --target {path}"))
 
 
-def _is_empty(root: JsonObject) -> bool:
-    images = sum(root["images"].values())
-    return not images and not root["containers"]
-
-
-def _unusable_root(root: JsonObject, *, is_used: bool) -> str:
+def _unusable_root(root: DataRoot, *, is_used: bool) -> str:
     """Return why the Engine cannot keep its data in its directory; "" if it can.
 
     One that is not there is made at the next start: that is a fault only while it `is_used`.
@@ -187,8 +183,6 @@ def _unusable_root(root: JsonObject, *, is_used: bool) -> str:
         return f"{path} is not a directory"
     if root["not_mounted"]:
         return f"the disk that /etc/fstab has for {root['not_mounted']} is not mounted"
-    if root["is_read_only"]:
-        return f"the file system of {path} is read-only"
     if root["uid"]:
         return f"{path} belongs to user {root['uid']}, not to root"
     if not root["is_there"] and is_used:
@@ -203,12 +197,12 @@ def _containerd(facts: Facts) -> Iterator[Finding]:
     """
     units = facts.maybe("units")
     service = units.get(CONTAINERD) or {}
-    unit = facts["engine.unit"]
-    socket = unit.get("containerd")
+    unit = facts[ENGINE_SERVICE]
+    socket = unit["containerd"]
     if not socket or service.get("LoadState") != "loaded":
         return
     is_active = service.get("ActiveState") == "active"
-    if is_active and not unit.get("has_containerd"):
+    if is_active and not unit["has_containerd"]:
         path = shlex.quote(socket)
         yield Finding(
             cause=f"{socket} is gone, although {CONTAINERD} runs",
@@ -224,17 +218,16 @@ def _containerd(facts: Facts) -> Iterator[Finding]:
 
 
 def _storage(facts: Facts) -> Iterator[Finding]:
-    """Find images that an earlier storage driver keeps, and drivers with which the Engine ends."""
-    info = facts["engine.info"]
-    root = facts["engine.root"]
-    yield from _driver_that_ends_the_engine(facts)
+    """Find images that an earlier storage driver keeps, and an Engine that fell back to vfs."""
+    info = facts[INFO]
+    root = facts[DATA_ROOT]
     if not info:
         return
     driver = info["driver"]
     images = root["images"]  # their number, by the driver that stores them
     other_drivers = [name for name in images if name != driver and images[name]]
     if other_drivers and not images.get(driver):
-        name = max(other_drivers, key=images.get)
+        name = max(other_drivers, key=images.__getitem__)
         yield warning(
             cause=f"the Engine uses {driver}: it does not see {images[name]} images stored by "
             f"{name}",
@@ -249,31 +242,9 @@ def _storage(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _driver_that_ends_the_engine(facts: Facts) -> Iterator[Finding]:
-    """Find, in the Engine's last words, a storage driver with which it does not start."""
-    refused = last_words(facts, r'configured driver \\?"([\w-]+)\\?" not available')
-    if refused:
-        yield Finding(
-            cause=f"storage-driver is {refused[1]}, which containerd, where the images are, "
-            "does not have",
-            evidence=(f"{paths.DAEMON_JSON}: storage-driver", refused[0]),
-            fix=start_if_down(facts, without_option("storage-driver")),
-            explains=ALL_ELSE,
-        )
-        return
-    error = last_words(facts, r"(?:error initializing graphdriver|prior storage driver).*")
-    if error:
-        reason = error[0].rstrip('"')
-        yield Finding(
-            cause=f"the storage driver does not start: {reason}"[:MOST_CHARACTERS],
-            fix=("journalctl -b -u docker.service -n 20", *START),
-            explains=ALL_ELSE,
-        )
-
-
 def _back_to_driver(facts: Facts, name: str) -> Commands:
     """Return how the Engine sees an earlier driver's images again; () if it would lose others."""
-    info = facts["engine.info"]
+    info = facts[INFO]
     options = config(facts)
     asks_for_containerd = engine_limits.has_feature(options, engine_limits.CONTAINERD_STORE)
     if info["driver"] in GRAPH_DRIVERS and not asks_for_containerd:
@@ -293,7 +264,7 @@ def _socket(facts: Facts) -> Iterator[Finding]:
 
     An Engine that does not run is not asked, for that would start it.
     """
-    state = facts["engine.socket"]["state"]
+    state = facts[PING]["state"]
     if state in ("answers", "inactive"):
         return
     if state == "directory":
@@ -318,13 +289,11 @@ def _api(facts: Facts) -> Iterator[Finding]:
 
     Newer Engines drop old versions: 29.0 began with 1.44.
     """
-    info = facts["engine.info"]
-    server = facts["engine.socket"].get("by", "")
+    info = facts[INFO]
+    server = facts[PING].get("by", "")
     if server and not server.startswith("Docker"):
         yield broken(f"{server} answers at {paths.ENGINE_SOCKET}, not a Docker Engine", fix=())
-    oldest_api = ""
-    if info.get("api"):
-        oldest_api = info["api"][0]
+    oldest_api = info["api"][0] if info else ""
     numbers = re.match(r"(\d+)\.(\d+)$", oldest_api)
     if numbers is None:
         return
@@ -346,17 +315,13 @@ def _store(facts: Facts) -> Iterator[Finding]:
 
     Overlay networks live there: without the store the Engine sees no networks but its own.
     """
-    port = facts["engine.port"]
+    port = facts[CLASSIC]
     store = config(facts).get("cluster-store")
     if not port or not store:
         return
-    if not port["has_token"]:
-        yield broken(
-            f"{paths.ENGINE_ENVIRONMENT} has no token, so Consul refuses the Engine its store",
-            f"{paths.ENGINE_ENVIRONMENT}: no {CONSUL_TOKEN}",
-            fix=APPLY,
-        )
-    elif not port["is_token_in_use"]:
+    unwritten = list(step_findings(facts, "port", paths.ENGINE_ENVIRONMENT.name, ("swarm.*",)))
+    yield from unwritten
+    if not unwritten and not port["is_token_in_use"]:
         yield broken(
             f"the Engine still shows Consul another token than {paths.ENGINE_ENVIRONMENT} holds",
             f"/proc/PID/environ of dockerd: {CONSUL_TOKEN} differs",
@@ -372,7 +337,7 @@ def _recent_store_failure(facts: Facts) -> Iterator[Finding]:
     now = facts["clock"]["now"]
     if not is_running(facts):
         return
-    for line in log_lines(facts):
+    for line in engine_log(facts)["lines"]:
         failure = re.search(r"in discovery failed: (.*)", line)
         if failure is None:
             continue
@@ -389,43 +354,20 @@ def _drop_in(facts: Facts) -> Iterator[Finding]:
     The drop-in gives the Engine its token for Consul and its port, and has it wait for Consul
     before it starts.
     """
-    port = facts["engine.port"]
-    unit = facts["engine.unit"]
-    if not port:
+    if not facts[CLASSIC]:
         return
     ours = str(paths.ENGINE_DROP_IN)
-    drop_ins = unit.get("drop_ins") or []
-    environment_files = unit.get("environment_files") or []
+    of_step = list(step_findings(facts, "port", f"{ours}|fd://", ("swarm.*",)))
+    service = facts[ENGINE_SERVICE]
     reload = ("systemctl daemon-reload", *RESTART)
-    later = [drop_in for drop_in in drop_ins if drop_in != ours]
-    culprit = f" ({later[-1]} comes after it)" if later else ""
-    if port["drop_in"] == "absent":
-        yield broken(f"{ours} is gone: the Engine has no port and no token", fix=APPLY)
-    elif port["drop_in"] == "changed":
-        yield broken(f"{ours} is not as nodeagent wrote it", fix=(f"cat {ours}", *APPLY))
-    elif ours not in drop_ins:
+    if of_step:
+        yield from of_step
+    elif ours not in service["drop_ins"]:
         yield broken(f"systemd has not read {ours}", "systemctl show -p DropInPaths", fix=reload)
-    elif str(paths.ENGINE_ENVIRONMENT) not in environment_files:
+    elif str(paths.ENGINE_ENVIRONMENT) not in service["environment_files"]:
+        others = [drop_in for drop_in in service["drop_ins"] if drop_in != ours]
+        culprit = f" ({others[-1]} comes after it)" if others else ""
         yield broken(f"docker.service has lost its EnvironmentFile of {ours}{culprit}", fix=reload)
-    elif not _takes_sockets(facts):
-        yield broken(
-            f"docker.service does not take its sockets from systemd (no -H fd://){culprit}",
-            fix=("systemctl cat docker.service", *reload),
-        )
-
-
-def _takes_sockets(facts: Facts) -> bool:
-    """Whether the Engine listens at the sockets that systemd opens for it."""
-    return any(host.startswith("fd://") for host in _hosts(facts))
-
-
-def _hosts(facts: Facts) -> list[str]:
-    """Return where the Engine listens: by its flags, else by daemon.json."""
-    flag = flags(facts).get("hosts")
-    if flag:
-        return list(flag["values"])
-    hosts = config(facts).get("hosts")
-    return list(hosts or [])
 
 
 def _port(facts: Facts) -> Iterator[Finding]:
@@ -433,63 +375,20 @@ def _port(facts: Facts) -> Iterator[Finding]:
 
     Without the port this node is lost to the Swarm, although its Engine runs.
     """
-    port = facts["engine.port"]
+    port = facts[CLASSIC]
     if not port:
         return
-    for name, path, certificate in (
-        ("the Engine's certificate", paths.ENGINE_CERTIFICATE, port["certificate"]),
-        ("its CA", paths.ENGINE_AUTHORITIES, port["authorities"]),
-    ):
-        trouble = _certificate_trouble(name, path, certificate, facts["clock"]["now"])
-        if trouble:
-            yield broken(trouble, f"openssl x509 -noout -dates -in {path}", fix=APPLY)
-    advertised = config(facts).get("cluster-advertise") or ""
-    address = advertised.rpartition(":")[0]
-    names = port["certificate"].get("names") or [address]
-    if address and address not in names:
-        cause = f"the Engine's certificate names {', '.join(names)}, and not {address}"
-        yield broken(cause[:MOST_CHARACTERS], fix=APPLY)
-    if not port["has_socket_file"]:
-        yield broken(f"{paths.ENGINE_PORT_SOCKET} is gone", fix=APPLY)
-    elif is_running(facts):
-        yield from _listener(facts, address)
-
-
-def _certificate_trouble(name: str, path: Path, certificate: JsonObject, now: float) -> str:
-    """Return why the Engine or those who ask it do not take a certificate; "" if they do."""
-    if not certificate:
-        return f"{name} is not there: {path}"
-    if certificate["problem"]:
-        return f"{name} cannot be read: {path}: {certificate['problem'][:50]}"
-    if certificate["not_after"] < now:
-        days = (now - certificate["not_after"]) / 86400
-        return f"{name} expired {days:.1f} days ago ({path})"
-    if certificate["not_before"] > now:
-        hours = (certificate["not_before"] - now) / 3600
-        return (
-            f"{name} is not valid yet, for another {hours:.1f} hours ({path}), "
-            "or the clock is wrong"
-        )
-    return ""
-
-
-def _listener(facts: Facts, address: str) -> Iterator[Finding]:
-    """Find a port that is closed, or open at another address than the managers are told."""
-    number = paths.ENGINE_PORT
-    addresses = []
-    for entry in facts["net.ports"]:
-        if entry["port"] == number:
-            addresses.append(entry["address"])
-    right_addresses = {address, "0.0.0.0", "::"}
-    if not addresses:
-        yield broken(
-            f"nothing listens on the Engine's port, {number}",
-            f"{paths.ENGINE_PORT_UNIT}",
-            fix=(f"systemctl status {paths.ENGINE_PORT_UNIT}", *RESTART),
-        )
-    elif address and right_addresses.isdisjoint(addresses):
-        cause = f"the Engine's port is at {', '.join(addresses)}, and not at {address}"
-        yield broken(cause, fix=APPLY)
+    path = paths.ENGINE_CERTIFICATE
+    now = facts["clock"]["now"]
+    days_over = (now - port["certificate"].get("not_after", now)) / 86400
+    if days_over > 0:  # on a worker the step goes on with it, until a server signs another one
+        cause = f"the Engine's certificate expired {days_over:.1f} days ago ({path})"
+        yield broken(cause, f"openssl x509 -noout -dates -in {path}", fix=APPLY)
+        return
+    subjects = f"certificate|{paths.ENGINE_TLS}|{paths.ENGINE_PORT_UNIT}"
+    files = f"the port's files: {path}, {paths.ENGINE_PORT_SOCKET}"  # the step may name neither
+    for finding in step_findings(facts, "port", subjects, ("swarm.*",)):
+        yield replace(finding, evidence=(*finding.evidence, files))
 
 
 # -- what it says itself
@@ -498,7 +397,7 @@ def _listener(facts: Facts, address: str) -> Iterator[Finding]:
 def _warnings(facts: Facts) -> Iterator[Finding]:
     """Pass on what the Engine says that it misses in the kernel or in its configuration."""
     is_classic = facts.get("mode") == "classic"
-    for warning_text in facts["engine.info"].get("warnings") or ():
+    for warning_text in facts[INFO].get("warnings") or ():
         one_line = " ".join(warning_text.split())
         text = one_line.removeprefix("WARNING: ").rstrip(".")
         if not (is_classic and "external k/v store" in text):  # a classic Swarm has to have one
@@ -507,7 +406,7 @@ def _warnings(facts: Facts) -> Iterator[Finding]:
 
 def _proxy(facts: Facts) -> Iterator[Finding]:
     """A proxy that is dead keeps the Engine from all images, and nothing else says so."""
-    for proxy, answer in facts["engine.info"].get("proxies", {}).items():
+    for proxy, answer in facts[INFO].get("proxies", {}).items():
         if answer != "connected":
             yield warning(
                 cause=f"the Engine's proxy {proxy} does not answer ({answer}): it pulls no images",

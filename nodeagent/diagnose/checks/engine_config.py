@@ -21,6 +21,8 @@ from nodeagent.diagnose.checks.engine_questions import (
     MOST_CHARACTERS,
     RESTART,
     Commands,
+    config,
+    engine_log,
     flag,
     flags,
     has_started_with_file,
@@ -35,18 +37,25 @@ from nodeagent.diagnose.checks.engine_questions import (
     version_number,
     without_option,
 )
-from nodeagent.diagnose.checks.engine_questions import config as config  # others ask for it here
 from nodeagent.diagnose.checks.engine_values import (
     by_flag_names,
     impossible_values,
     values_named_in,
 )
-from nodeagent.diagnose.facts.engine_config import CLOCK_TOLERANCE_S
-from nodeagent.diagnose.findings import Check, Facts, Finding, Severity, warning
-from nodeagent.diagnose.steps import find_step
+from nodeagent.diagnose.facts.engine import INFO
+from nodeagent.diagnose.facts.engine_config import (
+    APPLIED,
+    CLOCK_TOLERANCE_S,
+    DATA_ROOT,
+    OPTIONS_FILE,
+    JsonProblem,
+    OptionsFile,
+)
+from nodeagent.diagnose.findings import Check, Facts, Finding, warning
+from nodeagent.diagnose.steps import find_step, step_findings
 from nodeagent.machine import engine_program
 from nodeagent.machine.model import JsonObject
-from nodeagent.spec import engine_limits, engine_options
+from nodeagent.spec import engine_keys, engine_limits, engine_options
 from nodeagent.spec.engine_keys import (
     AS_OF,
     CLUSTER_STORE_KEYS,
@@ -54,7 +63,6 @@ from nodeagent.spec.engine_keys import (
     SINCE,
     TYPE_OF,
     UNTIL,
-    entries_without_quotes,
     nearest,
 )
 
@@ -72,12 +80,8 @@ def _prevents_start(facts: Facts, cause: str, *evidence: str, mend: Commands = E
         evidence = (*evidence, "the Engine still runs with what it read before")
     else:
         explains += ["unit.docker", "eng.*", "swarm.*"]
-    return Finding(
-        cause=cause,
-        evidence=evidence,
-        fix=start_if_down(facts, mend),
-        explains=tuple(explains),
-    )
+    fix = start_if_down(facts, mend)
+    return Finding(cause=cause, evidence=evidence, fix=fix, explains=tuple(explains))
 
 
 # -- JSON
@@ -88,7 +92,7 @@ def _parse(facts: Facts) -> Iterator[Finding]:
 
     The agent changes nothing in such a file, and the Engine does not start with it.
     """
-    file = facts["engine.file"]
+    file = facts[OPTIONS_FILE]
     if file["state"] == "directory":
         mend = (set_aside(facts, FILE),)
         yield _prevents_start(facts, f"{FILE} is a directory", mend=mend)
@@ -99,10 +103,10 @@ def _parse(facts: Facts) -> Iterator[Finding]:
         yield from _syntax(facts, file)
 
 
-def _syntax(facts: Facts, file: JsonObject) -> Iterator[Finding]:
+def _syntax(facts: Facts, file: OptionsFile) -> Iterator[Finding]:
     """Judge the file's text. A key that is given twice is a warning: the Engine takes the last."""
-    problem = file.get("problem") or {}
-    if problem.get("kind") == "empty":
+    problem = file.get("problem")
+    if problem and problem["kind"] == "empty":
         if _refuses_empty(facts):
             cause = f"{FILE} is empty, and Engine {version(facts)} needs at least {{}} in it"
             yield _prevents_start(facts, cause, mend=(f"echo '{{}}' >{FILE}",))
@@ -130,9 +134,9 @@ def _refuses_empty(facts: Facts) -> bool:
     return version_number(facts) < REFUSES_EMPTY_BEFORE
 
 
-def _syntax_error(facts: Facts, problem: JsonObject) -> Finding:
-    kind = problem.get("kind")
-    line = problem.get("line", 0)  # 0: the decoder did not say
+def _syntax_error(facts: Facts, problem: JsonProblem) -> Finding:
+    kind = problem["kind"]
+    line = problem.get("line", 0)
     column = problem.get("column", 0)
     place = f" (line {line}, column {column})" if line else ""
     mend: Commands = (f"sudoedit +{line} {FILE}",)
@@ -160,43 +164,24 @@ TYPE_WITHIN = {  # of the values in an object that is one option
 
 
 def _type(facts: Facts) -> Iterator[Finding]:
-    """Find values of another type than the Engine wants, such as a number in quotes.
-
-    Where the file cannot be parsed, the Engine's last words tell the option.
-    """
-    if refusal(facts) != "":
-        yield from _wrong_types(facts)
-    if config(facts):
+    """Find values of another type than the Engine wants, such as a number in quotes."""
+    if refusal(facts) == "":
         return
-    named = last_words(facts, r"cannot unmarshal (\w+) into .*?([\w.-]+) of")
-    if named:
-        json_type, field = named.groups()
-        key = field.rpartition(".")[2]
-        yield _prevents_start(facts, f"{FILE}: {key} cannot be a {json_type}")
-
-
-def _wrong_types(facts: Facts) -> Iterator[Finding]:
     for key, value in config(facts).items():
-        kind, type_name = TYPE_OF.get(key, (object, ""))
-        is_right = kind is object or value is None or type(value) is kind
-        if not is_right:
-            yield _wrong_type(facts, key, value, type_name)
-        elif key in TYPE_WITHIN:
-            inner_kind, type_name = TYPE_WITHIN[key]
-            for name, inner in (value or {}).items():
-                if not isinstance(inner, inner_kind):
-                    yield _wrong_type(facts, f"{key} {name}", inner, type_name)
-        elif kind is list:
-            for entry in entries_without_quotes(key, value):
-                yield _wrong_type(facts, f"an entry of {key}", entry, "a text in quotes")
+        if key in TYPE_OF and value is not None:
+            for fault in _type_faults(key, value):
+                yield _prevents_start(facts, f"{fault[:MOST_CHARACTERS]} ({FILE})")
 
 
-def _wrong_type(facts: Facts, name: str, value: Any, type_name: str) -> Finding:
-    return _prevents_start(
-        facts,
-        f"{name} is {shown(value)} in {FILE}, and has to be {type_name}",
-        f"{FILE}: {name}: {shown(value)}",
-    )
+def _type_faults(key: str, value: Any) -> Iterator[str]:
+    fault = engine_keys.fault({key: value})
+    if fault:
+        yield fault
+    elif key in TYPE_WITHIN:
+        kind, type_name = TYPE_WITHIN[key]
+        for name, inner in value.items():
+            if not isinstance(inner, kind):
+                yield f"{key} {name} is {shown(inner)}, and has to be {type_name}"
 
 
 # -- names
@@ -222,11 +207,6 @@ def _unknown(facts: Facts) -> Iterator[Finding]:
             evidence = f"{FILE}: {key}: {shown(value)}"
             mend = without_option(key)
             yield _prevents_start(facts, f"{reason} ({FILE})", evidence, mend=mend)
-    if config(facts):
-        return
-    named = last_words(facts, NO_SUCH_OPTION)
-    if named:
-        yield _prevents_start(facts, f"the Engine knows no option {named[1]} ({FILE})")
 
 
 def _keys_refused(verdict: str) -> list[str]:
@@ -289,18 +269,13 @@ def _log_options(facts: Facts) -> Iterator[Finding]:
     """
     if has_started_with_file(facts):
         return
-    options: JsonObject = {"log-driver": "json-file", "log-opts": {}}
-    for key in options:
-        value = config(facts).get(key)
-        if value is not None:
-            options[key] = value
-    if "log-driver" in flags(facts):
-        options["log-driver"] = flag(facts, "log-driver")
-    log_opts = options["log-opts"]
+    driver = flag(facts, "log-driver") or config(facts).get("log-driver") or "json-file"
+    log_opts = config(facts).get("log-opts") or {}
     if not isinstance(log_opts, dict):  # the check of types says so
         return
     if not all(isinstance(text, str) for text in log_opts.values()):
         return
+    options = {"log-driver": driver, "log-opts": log_opts}
     reason, _ = engine_limits.refusal(options, version(facts), has_consul=True, is_classic=True)
     if not reason:
         words = last_words(
@@ -328,7 +303,7 @@ def _values(facts: Facts) -> Iterator[Finding]:
     if not has_started_with_file(facts):
         causes += impossible_values(facts)
     causes += _missing_files(facts)
-    if not causes and not facts["engine.file"].get("problem"):
+    if not causes and not facts[OPTIONS_FILE].get("problem"):
         causes += _refused_value(facts)
     if not causes:
         causes += _value_at_the_end(facts)
@@ -341,8 +316,7 @@ def _missing_files(facts: Facts) -> Iterator[str]:
     options = config(facts)
     if not options.get("tls") and not options.get("tlsverify"):
         return
-    file = facts["engine.file"]
-    for option_and_path in file.get("missing") or ():
+    for option_and_path in facts[OPTIONS_FILE].get("missing", ()):
         option, _, path = option_and_path.partition(" ")
         yield f"{option} names {path}, which is not there"
 
@@ -373,11 +347,12 @@ def _swarm(facts: Facts) -> Iterator[Finding]:
 
     A reload takes `live-restore` without a word: the next start is the one that fails.
     """
-    root = facts["engine.root"]
-    is_member = root.get("has_swarm")
-    if not is_member and facts.get("mode") != "native":
+    root = facts[DATA_ROOT]
+    if not root["has_swarm"] and facts.get("mode") != "native":
         return
-    evidence = f"native Swarm: {root.get('path')}/swarm" if is_member else "native Swarm: the spec"
+    evidence = "native Swarm: the spec"
+    if root["has_swarm"]:
+        evidence = f"native Swarm: {root['path']}/swarm"
     for key in engine_limits.NOT_WITH_SWARM:
         if key in UNTIL and version_number(facts) >= UNTIL[key]:
             continue  # the Engine does not know it, which another check says
@@ -385,78 +360,56 @@ def _swarm(facts: Facts) -> Iterator[Finding]:
         if config(facts).get(key) or is_flag:
             place = flags(facts)[key]["place"] if is_flag else FILE
             cause = f"{key} in {place}, and the Engine is in a native Swarm, which excludes that"
-            mend = _edit_flags(place) if is_flag else without_option(key)
-            yield _prevents_start(facts, cause, evidence, mend=mend)
-    command_line = flags(facts)
-    flag_values = {key: option["values"] for key, option in command_line.items()}
+            yield _prevents_start(facts, cause, evidence, mend=_take_out(key, place))
+    flag_values = {key: option["values"] for key, option in flags(facts).items()}
     if engine_limits.has_firewall_without_swarm(config(facts), flag_values, version(facts)):
-        option = command_line.get("firewall-backend", {})
-        place = option.get("place", FILE)
-        cause = f"firewall-backend is nftables in {place}, and a native Swarm excludes that"
-        mend = _edit_flags(place)
-        if place == FILE:
-            mend = without_option("firewall-backend")
-        yield _prevents_start(facts, cause, mend=mend)
+        key = "firewall-backend"
+        place = flags(facts)[key]["place"] if key in flag_values else FILE
+        cause = f"{key} is nftables in {place}, and a native Swarm excludes that"
+        yield _prevents_start(facts, cause, mend=_take_out(key, place))
 
 
-def _edit_flags(place: str) -> Commands:
-    """Return commands for a flag in a file that systemd reads: a unit's, or one of environment."""
+def _take_out(key: str, place: str) -> Commands:
+    """Return commands for an option in daemon.json, or for a flag in a file that systemd reads."""
+    if place == FILE:
+        return without_option(key)
     return (f"sudoedit {shlex.quote(place)}", "systemctl daemon-reload")
 
 
-def _applied(facts: Facts) -> Iterator[Finding]:
-    """Find options of the agent's that somebody has changed or removed in daemon.json.
+# What the step `engine` says of its record, of options that it took back, and of those that a
+# classic Swarm needs and the owner has changed.
+OF_OWN_OPTIONS = r"which options are nodeagent's|its last good options|^(tls|cluster-)\S+ is .* by "
 
-    The agent puts them back, unless it is paused or stopped. Also found here: an option of the spec
-    with which the Engine did not run, so that the agent took it back.
+
+def _applied(facts: Facts) -> Iterator[Finding]:
+    """Find options of the agent's that somebody has removed from daemon.json.
+
+    The step `engine` says that it will write the file, and this says why. An option that has
+    another value is the owner's from then on, and the agent leaves it alone.
     """
-    record = facts["engine.record"]
-    file = facts["engine.file"]
-    if record.get("problem"):
-        yield Finding(
-            cause=f"{paths.ENGINE_RECORD} cannot be read: {record['problem']}"[:MOST_CHARACTERS],
-            fix=(set_aside(facts, paths.ENGINE_RECORD),),
-            explains=("ag.status",),
-        )
-    is_blocked = find_step(facts, "engine").get("state") == "blocked"
-    if record.get("refused") and is_blocked:
-        cause = f"the Engine did not run with the spec's options: {record['refused']}"
-        yield Finding(
-            cause=cause[:MOST_CHARACTERS],
-            evidence=(str(paths.ENGINE_RECORD),),
-            fix=(f"sudoedit {paths.SPEC}",),
-            explains=("ag.status",),
-        )
-    is_unreadable = file.get("problem") or file["state"] in ("directory", "unreadable")
-    if record.get("is_busy") or is_unreadable:
+    yield from step_findings(facts, "engine", OF_OWN_OPTIONS)
+    applied = facts[APPLIED]
+    if applied["is_busy"] or find_step(facts, "engine").get("state") != "due":
         return
     present = _as_recorded(config(facts))
-    applied = record.get("options") or {}
-    for key, value in applied.items():
-        if present.get(key) == value:
-            continue
-        reason = f"{FILE}: {key} is gone"
-        if file["state"] != "file":
-            reason = f"{FILE} is not there"
-        elif key in present:
-            reason = f"{FILE}: {key} is now {shown(present[key])}"
-        yield _removed_option(key, value, reason)
+    gone = [key for key in applied["options"] if key not in present]
+    if not gone:
         return
-
-
-def _removed_option(key: str, value: Any, reason: str) -> Finding:
-    """Return the finding for an option of the agent's that somebody changed or removed."""
-    severity: Severity = "warn"
-    explains: tuple[str, ...] = ("eng.cfg.drift",)
-    if key in engine_options.REQUIRED_IN_CLASSIC:
-        severity = "fail"
-        explains = (*explains, "eng.port", "eng.clusterstore", "swarm.*")
-    return Finding(
-        cause=f"{reason}, and the agent had applied {key} {shown(value)}",
-        evidence=(f"{paths.ENGINE_RECORD}: {key}: {shown(value)}",),
+    needed = [key for key in gone if key in engine_options.REQUIRED_IN_CLASSIC]
+    key = (needed or gone)[0]
+    value = shown(applied["options"][key])
+    reason = f"{FILE}: {key} is gone"
+    if facts[OPTIONS_FILE]["state"] != "file":
+        reason = f"{FILE} is not there"
+    explains = ["eng.cfg.drift", "ag.status"]
+    if needed:
+        explains += ["eng.port", "eng.clusterstore", "swarm.*"]
+    yield Finding(
+        cause=f"{reason}, and the agent had applied {key} {value}",
+        evidence=(f"{paths.ENGINE_RECORD}: {key}: {value}",),
         fix=APPLY,
-        severity=severity,
-        explains=explains,
+        severity="fail" if needed else "warn",
+        explains=tuple(explains),
     )
 
 
@@ -473,23 +426,21 @@ def _drift(facts: Facts) -> Iterator[Finding]:
     A mistake in them shows only at the next start. The running Engine is asked by GET /info; for
     what that does not show, the file's time is compared with that of the last start or reload.
     """
-    file = facts["engine.file"]
-    record = facts["engine.record"]
-    info = facts["engine.info"]
+    file = facts[OPTIONS_FILE]
+    record = facts[APPLIED]
+    info = facts[INFO]
     if not info or not is_running(facts):
         return
-    if record.get("is_busy") or file.get("problem"):
+    if record["is_busy"] or file.get("problem"):
         return
     changed = file.get("mtime_s", 0.0)
     # A reload by systemd changes the unit's state; one by `kill -HUP` stands in the log alone.
-    reloaded = facts.maybe("engine.log").get("reloaded_s", 0.0)
-    seen_to_work = record.get("since") or 0.0
-    last_read = max(time_of(facts, "StateChange"), reloaded, seen_to_work)
+    reloaded = engine_log(facts)["reloaded_s"]
+    last_read = max(time_of(facts, "StateChange"), reloaded, record.get("since", 0.0))
     is_newer = changed > last_read + CLOCK_TOLERANCE_S
 
     causes = [*_differences(facts, is_newer=is_newer)]
-    applied = record.get("options") or {}
-    is_as_applied = _as_recorded(config(facts)) == applied
+    is_as_applied = _as_recorded(config(facts)) == record["options"]
     if is_newer and not causes and not is_as_applied:
         minutes = (facts["clock"]["now"] - changed) / 60
         causes = [f"{FILE} was changed {minutes:.0f} min ago, and the Engine has not read it since"]

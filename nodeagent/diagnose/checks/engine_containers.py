@@ -18,15 +18,30 @@ from nodeagent.diagnose.checks.engine_questions import (
     Commands,
     broken,
     config,
+    engine_log,
     flag,
     flags,
     is_running,
+    running_info,
     running_options,
 )
+from nodeagent.diagnose.facts.engine import (
+    BIG_LOGS,
+    BRIDGES,
+    CHAINS,
+    DNS_ANSWERS,
+    KEPT_PORTS,
+    LOOPS,
+    OTHER_CHAINS,
+    PING,
+    BridgeNetwork,
+    Chains,
+    OtherChains,
+)
+from nodeagent.diagnose.facts.network import BRIDGE_NAMES, CARDS
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
 from nodeagent.diagnose.steps import find_step
 from nodeagent.machine.engine_program import NETWORK_STORE
-from nodeagent.machine.model import JsonObject
 from nodeagent.spec import engine_options
 
 MOST_RESTARTS = 4  # that may be a coincidence; with more, a container ends again and again
@@ -40,11 +55,11 @@ def _iptables(facts: Facts) -> Iterator[Finding]:
     """Find rules of the Engine that another program flushed, or that are in another rule set."""
     if not _makes_iptables_rules(facts):
         return
-    rules = facts["engine.firewall"]
+    rules = facts[CHAINS]
     if not rules or not is_running(facts):
         return
-    other_rules = facts.maybe("engine.firewall.other")
-    if other_rules.get("chains"):
+    other_rules = facts.known(OTHER_CHAINS)
+    if other_rules and other_rules.get("chains"):
         yield _two_rule_sets(other_rules, is_moved=not rules["chains"])
         return
     cause = _lost_rules(facts, rules)
@@ -60,46 +75,39 @@ def _makes_iptables_rules(facts: Facts) -> bool:
     if options.get("iptables") is False or flag(facts, "iptables") == "false":
         return False
     asked = options.get("firewall-backend") or flag(facts, "firewall-backend")
-    running = facts.maybe("engine.info").get("firewall")
+    running = running_info(facts).get("firewall")
     backend = str(running or asked)
     return not backend.startswith("nftables")  # with firewalld: nftables+firewalld
 
 
-def _lost_rules(facts: Facts, rules: JsonObject) -> str:
+def _lost_rules(facts: Facts, rules: Chains) -> str:
     """Return what no longer works because rules of the Engine are gone; "" if all are there."""
     chains = ("filter DOCKER", "filter DOCKER-USER", "nat DOCKER")
     lost_chains = [chain for chain in chains if chain not in rules["chains"]]
     if lost_chains:
-        names = []
-        for chain in lost_chains:
-            table, name = chain.split()
-            names.append(f"{name} in {table}")
-        return (
-            f"the Engine's iptables chains are gone ({', '.join(names)}): containers have no "
-            "network"
-        )
+        names = ", ".join(lost_chains)
+        return f"the Engine's iptables chains are gone ({names}): containers have no network"
     jumps = rules["jumps"]
     if not any(jump.startswith("filter FORWARD DOCKER") for jump in jumps):
         return "FORWARD no longer jumps to any chain of the Engine's: its rules were flushed"
-    bridges = facts.maybe("engine.bridges").get("bridges") or {}
+    bridges = _bridge_addresses(facts)
     if bridges and "nat PREROUTING DOCKER" not in jumps:
         return "PREROUTING no longer jumps to DOCKER: published ports do not work"
-    docker0 = bridges.get("docker0") or {}
     is_off_in_file = config(facts).get("ip-masq") is False
     if is_off_in_file or "ip-masq" in flags(facts):
         return ""
-    if docker0.get("addresses") and not rules["masqueraded"]:
+    if bridges.get("docker0") and not rules["masqueraded"]:
         return "no rule masquerades docker0 any more: containers do not reach the outside"
     return ""
 
 
-def _two_rule_sets(other: JsonObject, *, is_moved: bool) -> Finding:
+def _two_rule_sets(other: OtherChains, *, is_moved: bool) -> Finding:
     """Return what it means that the Engine's rules are where `iptables` does not look any more.
 
     `is_moved`: none are where it looks.
     """
-    shown = other["shown"]  # nft or legacy: the rule set that `iptables` shows
-    name = other["name"]  # the other one
+    shown = other["shown"]
+    name = other["name"]
     evidence = (f"iptables-{name}-save: {other['chains']} chains of the Engine's",)
     if is_moved:
         return warning(
@@ -115,34 +123,28 @@ def _two_rule_sets(other: JsonObject, *, is_moved: bool) -> Finding:
     return broken(f"{cause}: new networks lose all packets", *evidence, fix=fix)
 
 
+def _bridge_addresses(facts: Facts) -> dict[str, list[str]]:
+    """Return the addresses of each of Docker's bridges on this machine."""
+    cards = facts[CARDS]["cards"]
+    return {name: cards[name]["addresses"] for name in cards if name.startswith(BRIDGE_NAMES)}
+
+
 def _bridge(facts: Facts) -> Iterator[Finding]:
     """Find networks of containers whose bridge was deleted, by a network manager for instance."""
-    facts_of_bridges = facts["engine.bridges"]
-    if not is_running(facts) or facts["engine.socket"]["state"] != "answers":
+    networks = facts[BRIDGES]["networks"]
+    if not is_running(facts) or facts[PING]["state"] != "answers":
         return
-    default_network = _default_network(facts)
-    networks = facts_of_bridges.get("networks")
     if networks is None:  # the Engine did not list them
-        networks = default_network
+        default = config(facts).get("bridge") or flag(facts, "bridge") or "docker0"
+        networks = [BridgeNetwork(name="bridge", bridge=str(default))]
+    addresses = _bridge_addresses(facts)
     for network in networks:
         bridge = network["bridge"]
-        interface = facts_of_bridges["bridges"].get(bridge)
-        if interface is None:
-            if bridge.startswith(("docker", "br-")):  # other names are not among the facts
-                cause = f"the bridge {bridge} of network {network['name']} is gone"
-                yield broken(cause, f"ip link show {bridge}")
-        elif not interface["addresses"] and bridge == "docker0":
+        if bridge.startswith(BRIDGE_NAMES) and bridge not in addresses:
+            cause = f"the bridge {bridge} of network {network['name']} is gone"
+            yield broken(cause, f"ip link show {bridge}")
+        elif bridge == "docker0" and not addresses[bridge]:
             yield broken(f"{bridge} has lost its address", f"ip -4 address show {bridge}")
-
-
-def _default_network(facts: Facts) -> list[dict[str, str]]:
-    """Return the network that containers are in if nobody chose one; [] if there is to be none."""
-    bridge = config(facts).get("bridge") or flag(facts, "bridge")
-    if not bridge:
-        bridge = "docker0"
-    if bridge == "none":
-        return []
-    return [{"name": "bridge", "bridge": bridge}]
 
 
 def _dns(facts: Facts) -> Iterator[Finding]:
@@ -150,9 +152,9 @@ def _dns(facts: Facts) -> Iterator[Finding]:
 
     Any answer is fine. 127.0.0.1 never is right: in a container, that is the container itself.
     """
-    answers = facts["engine.dns"]
-    running = str(facts.maybe("engine.info").get("version") or "")
-    was_reloaded = bool(facts.maybe("engine.log").get("reloaded_s"))  # since its start
+    answers = facts[DNS_ANSWERS]
+    running = running_info(facts).get("version", "")
+    was_reloaded = engine_log(facts)["reloaded_s"] > 0  # since its start
     if answers and was_reloaded and engine_options.loses_dns_in_reload(running):
         yield Finding(
             cause=f"the Engine was reloaded, and {running} then ignores `dns` for new containers",
@@ -160,10 +162,7 @@ def _dns(facts: Facts) -> Iterator[Finding]:
             fix=RESTART,
         )
     no_answers = ("loopback", "timeout", "refused", "unreachable")
-    silent: dict[str, str] = {}
-    for server, answer in answers.items():
-        if answer in no_answers:
-            silent[server] = answer
+    silent = {server: answer for server, answer in answers.items() if answer in no_answers}
     for server, answer in silent.items():
         reason = f"which does not answer ({answer})"
         fix: Commands = (f"dig @{server} localhost", "systemctl restart systemd-resolved.service")
@@ -186,7 +185,7 @@ def _loops(facts: Facts) -> Iterator[Finding]:
 
     Their restart policy has the Engine start them for ever. The cause is in the container.
     """
-    for container in facts["engine.loops"]:
+    for container in facts[LOOPS]:
         if container["restarts"] < MOST_RESTARTS:
             continue
         reason = container["error"] or f"exit status {container['status']}"
@@ -216,7 +215,7 @@ def _ports(facts: Facts) -> Iterator[Finding]:
     )
     if running_options(facts).get("live-restore"):  # containers and their ports outlive the Engine
         fix = ("IDS=$(docker ps -q); docker stop $IDS", *fix, "docker start $IDS")
-    for port, age_s in facts["engine.ports"].items():
+    for port, age_s in facts[KEPT_PORTS].items():
         if age_s > STARTING_S:
             evidence = f"docker-proxy has held {port} for {age_s} s, and `docker ps` lacks it"
             yield warning(
@@ -231,7 +230,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
     The limits in daemon.json are for containers that are created after they were set.
     """
-    for log in facts["engine.logs"]:
+    for log in facts[BIG_LOGS]:
         size_gib = log["size_bytes"] / (1 << 30)
         name = shlex.quote(log["name"])
         yield warning(

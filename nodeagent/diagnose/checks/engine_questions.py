@@ -1,7 +1,7 @@
 """What the checks of the Engine share: questions that they ask of the facts, and their commands.
 
 To ask for a source that could not be read raises NotKnownError, and the check that asked is then
-`unknown`. So each function here says which sources it can do without, and uses `Facts.maybe` for
+`unknown`. So each function here says which sources it can do without, and uses `Facts.known` for
 those alone.
 """
 
@@ -13,10 +13,18 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import since_boot_s
-from nodeagent.diagnose.facts.engine_config import CLOCK_TOLERANCE_S
+from nodeagent.diagnose.facts.engine import INFO, LOG, Info, Log
+from nodeagent.diagnose.facts.engine_config import (
+    APPLIED,
+    CLOCK_TOLERANCE_S,
+    ENGINE_SERVICE,
+    OPTIONS_FILE,
+    PROGRAM,
+    Flag,
+    options_in,
+)
 from nodeagent.diagnose.findings import Facts, Finding
 from nodeagent.machine.engine_program import version_of
-from nodeagent.machine.model import JsonObject
 from nodeagent.spec.engine_options import Options
 
 Commands = tuple[str, ...]  # of a fix, to be copied into a shell
@@ -43,8 +51,8 @@ def _unit(facts: Facts) -> dict[str, str]:
 
 def is_busy(facts: Facts) -> bool:
     """Whether the agent is about to restart the Engine, or to see whether it runs as it should."""
-    record = facts.maybe("engine.record")
-    return bool(record.get("is_busy"))
+    applied = facts.known(APPLIED)
+    return applied is not None and applied["is_busy"]
 
 
 def time_of(facts: Facts, event: str = "ExecMainStart") -> float:
@@ -52,8 +60,7 @@ def time_of(facts: Facts, event: str = "ExecMainStart") -> float:
 
     `event` is one that systemd shows a time of: ExecMainStart, StateChange.
     """
-    unit = _unit(facts)
-    event_s = since_boot_s(unit, event)
+    event_s = since_boot_s(_unit(facts), event)
     clock = facts["clock"]
     if not event_s:
         return 0.0
@@ -63,35 +70,31 @@ def time_of(facts: Facts, event: str = "ExecMainStart") -> float:
 
 def config(facts: Facts) -> Options:
     """Return the options in daemon.json, as far as they can be read."""
-    file = facts["engine.file"]
-    options = file.get("options")
-    if isinstance(options, dict):
-        return options
-    return {}
+    return options_in(facts[OPTIONS_FILE])
 
 
 def version(facts: Facts) -> str:
     """Return the version of the installed program, which may be newer than the running one."""
-    program = facts["engine.program"]
-    return str(program.get("version") or "")
+    return facts[PROGRAM]["version"]
 
 
 def version_number(facts: Facts) -> tuple[int, ...]:
     """Return (major, minor) of the installed program."""
-    installed = version(facts)
-    return version_of(installed)
+    return version_of(version(facts))
+
+
+def running_info(facts: Facts) -> Info:
+    """Return what the running Engine shows; {} where it does not."""
+    return facts.known(INFO) or {}
 
 
 def running_options(facts: Facts) -> Options:
-    """Return the options that the running Engine shows; {} where it does not."""
-    info = facts.maybe("engine.info")
-    return info.get("options") or {}
+    return running_info(facts).get("options") or {}
 
 
-def log_lines(facts: Facts) -> list[str]:
-    """Return the Engine's warnings and errors since its last start; [] where they are not known."""
-    log = facts.maybe("engine.log")
-    return log.get("lines") or []
+def engine_log(facts: Facts) -> Log:
+    """Return the Engine's log since its last start; an empty one where it is not known."""
+    return facts.known(LOG) or Log(lines=[], reloaded_s=0.0)
 
 
 def refusal(facts: Facts) -> str | None:
@@ -99,24 +102,19 @@ def refusal(facts: Facts) -> str | None:
 
     "" if it takes the file; None if it could not be asked, as any before 23.0.
     """
-    program = facts["engine.program"]
-    sentence = program.get("refusal")
-    if sentence is None:
-        return None
-    return str(sentence)
+    return facts[PROGRAM].get("refusal")
 
 
-def flags(facts: Facts) -> JsonObject:
-    """Return the options on the Engine's command line, each with its `values` and its `place`."""
-    unit = facts.maybe("engine.unit")
-    return unit.get("flags") or {}
+def flags(facts: Facts) -> dict[str, Flag]:
+    """Return the options on the Engine's command line; {} where they are not known."""
+    service = facts.known(ENGINE_SERVICE)
+    return service["flags"] if service else {}
 
 
 def flag(facts: Facts, name: str, default: str = "") -> str:
     """Return the value that a flag gives: of several, the Engine takes the last."""
-    option = flags(facts).get(name, {})
-    values = option.get("values", [default])
-    return str(values[-1])
+    option = flags(facts).get(name)
+    return option["values"][-1] if option else default
 
 
 def last_words(facts: Facts, pattern: str) -> re.Match[str] | None:
@@ -127,11 +125,10 @@ def last_words(facts: Facts, pattern: str) -> re.Match[str] | None:
     """
     if is_running(facts):
         return None
-    file = facts.maybe("engine.file")
-    changed = file.get("mtime_s", 0.0)
-    if changed > time_of(facts) + CLOCK_TOLERANCE_S:
+    file = facts.known(OPTIONS_FILE)
+    if file and file.get("mtime_s", 0.0) > time_of(facts) + CLOCK_TOLERANCE_S:
         return None
-    for line in reversed(log_lines(facts)):
+    for line in reversed(engine_log(facts)["lines"]):
         match = re.search(pattern, line)
         if match:
             return match
@@ -140,12 +137,8 @@ def last_words(facts: Facts, pattern: str) -> re.Match[str] | None:
 
 def has_started_with_file(facts: Facts) -> bool:
     """Whether the running Engine has read daemon.json as it is, so that all in it can work."""
-    file = facts["engine.file"]
-    if not is_running(facts):
-        return False
-    changed = file.get("mtime_s", 0.0)
-    started = time_of(facts)
-    return bool(changed < started - CLOCK_TOLERANCE_S)
+    changed = facts[OPTIONS_FILE].get("mtime_s", 0.0)
+    return is_running(facts) and changed < time_of(facts) - CLOCK_TOLERANCE_S
 
 
 def shown(value: Any) -> str:
@@ -188,7 +181,7 @@ def directory_for_socket(facts: Facts) -> Finding:
     fix: Commands = (f"rmdir {socket} && systemctl restart {units}",)
     if not is_running(facts):
         fix = (f"systemctl reset-failed {units}", *fix)
-    options = facts.maybe("engine.file").get("options") or {}
+    options = options_in(facts.known(OPTIONS_FILE))
     if options.get("live-restore"):  # else all containers start anew, and find the new socket
         mounts = f"--filter volume={socket} --filter volume=/var{socket}"
         fix = (*fix, f"docker ps -q {mounts} | xargs -r docker restart")
@@ -202,9 +195,4 @@ def directory_for_socket(facts: Facts) -> Finding:
 
 def broken(cause: str, *evidence: str, fix: Commands = RESTART) -> Finding:
     """Return the finding for what breaks the node, and is mended by a restart of the Engine."""
-    return Finding(
-        cause=cause,
-        evidence=evidence,
-        fix=fix,
-        explains=("swarm.*", "ag.status"),
-    )
+    return Finding(cause=cause, evidence=evidence, fix=fix, explains=("swarm.*", "ag.status"))

@@ -11,11 +11,13 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodeagent.diagnose.checks.engine_questions import config, refusal, shown, version_number
+from nodeagent.diagnose.facts.network import CARDS
 from nodeagent.diagnose.findings import Facts
 from nodeagent.spec import engine_limits
 from nodeagent.spec.engine_keys import CHOICES, FLAT_OPTIONS
 from nodeagent.spec.engine_options import Options
 
+NETWORK_OPTIONS = ("bip", "default-address-pools", "registry-mirrors")
 ADDRESS_OPTIONS = ("dns", "host-gateway-ip", "ip", "default-gateway")
 CONTAINERD_STORE_SINCE = (29, 0)  # by default, for a new data-root
 
@@ -34,13 +36,9 @@ def impossible_values(facts: Facts) -> Iterator[str]:
 
 def _networks(options: Options) -> Iterator[str]:
     """Networks that are none, and registries without a URL: the step `engine` refuses them, too."""
-    bip = options.get("bip")
-    networks = {
-        "bip": bip,
-        "default-address-pools": options.get("default-address-pools"),
-        "registry-mirrors": options.get("registry-mirrors"),
-    }
+    networks = {key: options.get(key) for key in NETWORK_OPTIONS}
     reason, _ = engine_limits.refusal(networks, "", has_consul=True, is_classic=True)
+    bip = options.get("bip")
     if reason:
         yield reason
     elif isinstance(bip, str) and bip and "/" not in bip:
@@ -85,9 +83,7 @@ def _entries(value: Any) -> list[Any]:
 def _addresses(options: Options) -> Iterator[str]:
     for key in ADDRESS_OPTIONS:
         for address in _entries(options.get(key)):
-            if not isinstance(address, str) or not address:
-                continue
-            if not _is_address(address):
+            if isinstance(address, str) and address and not _is_address(address):
                 yield f"{key} is {shown(address)}, which is not an address"
 
 
@@ -104,8 +100,10 @@ def _hosts(facts: Facts, options: Options) -> Iterator[str]:
     hosts = options.get("hosts")
     if not isinstance(hosts, list):
         return
-    bridges = facts.maybe("engine.bridges")
-    own_addresses = bridges.get("addresses") or []
+    own_addresses = []
+    cards = facts.known(CARDS)
+    for card in cards["cards"].values() if cards else ():
+        own_addresses += [address.partition("/")[0] for address in card["addresses"]]
     for host in hosts:
         scheme, _, place = str(host).rpartition("://")
         address, _, _ = place.rpartition(":")
@@ -120,19 +118,14 @@ def _is_elsewhere(address: str, own_addresses: Sequence[str]) -> bool:
     """Whether an IPv4 address is not one of this machine's; the facts have no others."""
     if not _is_address(address) or ":" in address:
         return False
-    if address in own_addresses or address.startswith("127."):
-        return False
-    is_any = ipaddress.ip_address(address).is_unspecified
-    return not is_any
+    return address not in (*own_addresses, "0.0.0.0") and not address.startswith("127.")
 
 
 def _runtimes(options: Options) -> Iterator[str]:
     """A default runtime that is neither the Engine's own, nor containerd's, nor in `runtimes`."""
     runtimes = options.get("runtimes") or {}
     default = options.get("default-runtime")
-    if not isinstance(default, str):
-        return
-    if default in ("", "runc", *runtimes):
+    if not isinstance(default, str) or default in ("", "runc", *runtimes):
         return
     if not default.startswith("io.containerd."):
         yield f"default-runtime is {shown(default)}, which is not in runtimes"

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
-from nodeagent.diagnose.facts.network import MOST_RULES, nft_row
+from nodeagent.diagnose.facts.network import MOST_RULES, Firewall, nft_row
 from nodeagent.machine.model import JsonObject
 
 MOST_DEPTH = 20  # of chains that lead to one another: some do so in a circle
@@ -64,7 +64,7 @@ Table = tuple[Chains, Hooks]
 Tables = list[Table]
 
 
-def parsed(firewall: JsonObject) -> Tables:
+def parsed(firewall: Firewall) -> Tables:
     """Read the fact `net.firewall`, once for any number of packets."""
     iptables = _iptables(firewall["iptables"])
     iptables_hooks = {"INPUT": "input", "OUTPUT": "output"}

@@ -19,11 +19,24 @@ from functools import partial
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.findings import Check, Facts, Finding, Severity, note, settling, warning
+from nodeagent.diagnose.checks.engine_questions import running_info
+from nodeagent.diagnose.facts.host import (
+    DISKS,
+    KERNEL,
+    MACHINE,
+    MEMORY,
+    SETTINGS,
+    TIME_BOUNDS,
+    FileSystem,
+    Kill,
+    Memory,
+)
+from nodeagent.diagnose.facts.network import CARDS, LISTENERS, PEERS
+from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
+from nodeagent.diagnose.steps import MAX_SENTENCE, find_step, step_findings
 from nodeagent.machine.model import short_name
 from nodeagent.spec.engine_keys import GRAPH_DRIVERS
 from nodeagent.steps.identity import NODE_NAME, Record
-from nodeagent.steps.kernel import SWITCHED_OFF
 
 GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
@@ -60,14 +73,14 @@ def _is_active(units: Mapping[str, Any], name: str) -> bool:
     return bool(properties.get("ActiveState") == "active")
 
 
-def _file_systems(facts: Facts) -> Iterator[tuple[str, dict[str, Any]]]:
+def _file_systems(facts: Facts) -> Iterator[tuple[str, FileSystem]]:
     """Yield each file system once, with the first of our directories that is on it.
 
     Facts are taken by directory. Two that agree in size and, roughly, in what is free are on one
     file system: what is free changes from one look to the next.
     """
     known = set()
-    for directory, space in facts["host.disks"]["places"].items():
+    for directory, space in facts[DISKS]["places"].items():
         likeness = (
             space["size_bytes"],
             space["files"],
@@ -106,11 +119,12 @@ def _space(facts: Facts) -> Iterator[Finding]:
             continue
         report = unwritable if is_full else warning
         state = "is full" if is_full else "is nearly full"
-        biggest_logs = facts["host.disks"]["biggest"]
+        evidence = f"df {directory}: {100 * free / size:.1f} % free"
+        biggest_logs = facts[DISKS]["biggest"]
         logs = [f"{path}: {_size(size_bytes)}" for path, size_bytes in biggest_logs]
         yield report(
             cause=f"the disk of {directory} {state}: {_size(free)} of {_size(size)} are free",
-            evidence=(f"df {directory}: {100 * free / size:.1f} % free", *logs),
+            evidence=(evidence, *logs),
             fix=(f"du -xh -d2 {directory} | sort -h | tail", VACUUM, "docker image prune"),
         )
 
@@ -120,11 +134,11 @@ def _mounted(facts: Facts) -> Iterator[Finding]:
 
     Of the rest of a node's data the step `identity` says it.
     """
-    driver = facts.maybe("engine.info").get("driver")
+    driver = running_info(facts).get("driver")
     if not driver or driver in GRAPH_DRIVERS:
         return
     restart = "systemctl restart containerd.service docker.service"
-    for mount in facts["host.disks"].get("not_mounted", ()):
+    for mount in facts[DISKS].get("not_mounted", ()):
         place = mount["place"]
         yield Finding(
             cause=f"the disk with images and containers is not mounted: {mount['disk']} at {place}",
@@ -166,7 +180,7 @@ def _oom(facts: Facts) -> Iterator[Finding]:
 
     Earlier kills are left out: they have the same cause.
     """
-    memory = facts["host.memory"]
+    memory = facts[MEMORY]
     now = facts["clock"]["now"]
     for kill in reversed(memory["killed"]):
         finding = _out_of_memory(facts, kill, now)
@@ -182,7 +196,7 @@ def _oom(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _out_of_memory(facts: Facts, kill: Mapping[str, Any], now: float) -> Finding | None:
+def _out_of_memory(facts: Facts, kill: Kill, now: float) -> Finding | None:
     """Return what to report of a kill; None if it harms nothing now.
 
     A unit that is still down is a failure. One that is back, or a program of no unit, is a warning
@@ -202,7 +216,7 @@ def _out_of_memory(facts: Facts, kill: Mapping[str, Any], now: float) -> Finding
         program = f"{program} ({unit})"
     finding = warning(
         cause=f"the machine ran out of memory: the kernel killed {program} on {time}",
-        evidence=("journalctl -k -g 'Killed process'", _free_memory(facts["host.memory"])),
+        evidence=("journalctl -k -g 'Killed process'", _free_memory(facts[MEMORY])),
         fix=("systemd-cgtop -m -n1",),
     )
     if not is_down:
@@ -215,7 +229,7 @@ def _out_of_memory(facts: Facts, kill: Mapping[str, Any], now: float) -> Finding
     )
 
 
-def _free_memory(memory: Mapping[str, Any]) -> str:
+def _free_memory(memory: Memory) -> str:
     available = _size(1024 * memory["available_kib"])
     total = _size(1024 * memory["total_kib"])
     return f"{available} of {total} are available"
@@ -230,7 +244,7 @@ def _skew(facts: Facts) -> Iterator[Finding]:
     against a clock that is kept in step.
     """
     clock = facts["clock"]
-    bounds = facts["host.clock"]
+    bounds = facts[TIME_BOUNDS]
     now = clock["now"]
     lead_s = bounds["their_lead_s"]
     early = [cert for cert in bounds["certificates"] if cert["not_before"] > now]
@@ -244,7 +258,7 @@ def _skew(facts: Facts) -> Iterator[Finding]:
             explains=(*CLUSTER, "host.clock.sync") if is_much else (),
         )
     elif early:
-        latest = max(early, key=lambda certificate: float(certificate["not_before"]))
+        latest = max(early, key=lambda certificate: certificate["not_before"])
         valid_from = _utc(latest["not_before"])
         is_clock_wrong = not clock["is_synced"] and len(early) > 1
         yield wrong_time(
@@ -284,9 +298,9 @@ def _sync(facts: Facts) -> Iterator[Finding]:
     """
     clock = facts["clock"]
     units = facts["units"]
-    if facts["host.kernel"]["is_container"] or clock["is_synced"] is not False:
+    if facts[KERNEL]["is_container"] or clock["is_synced"] is not False:
         return
-    has_ntp_port = any(port["port"] == 123 for port in facts["net.ports"])
+    has_ntp_port = any(port["port"] == 123 for port in facts[LISTENERS])
     if has_ntp_port or _is_active(units, "chrony.service"):
         return
     if clock["uptime_s"] < UNSYNCED_S:
@@ -312,17 +326,17 @@ def is_copied_disk(facts: Facts, instance: str) -> bool:
     that is not shown to be this machine's own is then a copy.
     """
     recorded = _record(facts["identity"])
-    this_machine = _record(
-        {
-            **facts.maybe("host.identity"),
-            "instance": instance,
-            "hostname": short_name(str(facts.get("host.name", ""))),
-            "address": facts.maybe("net.cards").get("address", ""),
-        }
+    cards = facts.known(CARDS)
+    kernel = facts.known(KERNEL)
+    peers = facts.known(PEERS)
+    this_machine = replace(
+        _record(facts.known(MACHINE) or {}),
+        instance=instance,
+        hostname=short_name(str(facts.get("host.name", ""))),
+        address=cards["address"] if cards else "",
     )
-    is_container = facts.maybe("host.kernel").get("is_container", False)
-    answers_by_address = facts.maybe("net.peers").get("asked", {})
-    answers = answers_by_address.get(recorded.address, {})  # by port
+    is_container = kernel is not None and kernel["is_container"]
+    answers = peers["asked"].get(recorded.address, {}) if peers else {}  # by port
     is_original_alive = answers.get(str(paths.CONSUL_GOSSIP_PORT)) == "connected"
     return not recorded.is_of(
         this_machine, in_container=is_container, is_original_alive=is_original_alive
@@ -347,7 +361,7 @@ def _machine_id(facts: Facts) -> Iterator[Finding]:
     The last is a warning: the provider's name shows that it is the same machine. A copy that has
     its original's machine-id and product is found by the check ci.instance.
     """
-    current = facts["host.identity"]
+    current = facts[MACHINE]
     recorded = _record(facts["identity"])
     machine_id = current["machine_id"]
     if machine_id in ("", "uninitialized"):
@@ -401,7 +415,7 @@ def _hostname(facts: Facts) -> Iterator[Finding]:
     hostname = str(facts["host.name"])
     node_name = str(facts["identity"].get("hostname", ""))
     name = short_name(hostname)
-    next_name = short_name(facts["host.identity"]["hostname"])
+    next_name = short_name(facts[MACHINE]["hostname"])
     if not re.fullmatch(NODE_NAME, name) or name == "localhost":
         yield Finding(
             cause=f"the host name {hostname!r} cannot name a node in a cluster",
@@ -431,7 +445,7 @@ def _modules(facts: Facts) -> Iterator[Finding]:
     A module that is not loaded yet is well: the Engine loads it. A container has its host's
     modules, and a kernel may have all built in; neither is judged.
     """
-    kernel = facts["host.kernel"]
+    kernel = facts[KERNEL]
     if kernel["is_container"] or not kernel["is_modular"]:
         return
     release = kernel["release"]
@@ -472,16 +486,12 @@ def _modules(facts: Facts) -> Iterator[Finding]:
 def _cgroup(facts: Facts) -> Iterator[Finding]:
     """Find limits of containers that do nothing because the kernel does not count.
 
-    Without swap accounting a limit of memory still works, and some kernels cannot count swap, so
-    that is for information only. The step `kernel` turns both on where it can.
+    The step `kernel` turns that on where it can, and says why where it cannot. Without swap
+    accounting a limit of memory still works, and nothing in a container can change its host's
+    kernel: these are for information only.
     """
-    kernel = facts["host.kernel"]
-    switched_off = [word for word in kernel["asked"] if SWITCHED_OFF.match(word)]
-    evidence = f"cgroup {kernel['cgroup']}"
-    if switched_off:
-        evidence = f"/proc/cmdline: {' '.join(switched_off)}"
-    # Nothing in a container can change its host's kernel.
-    severity: Severity = "info" if kernel["is_container"] else "warn"
+    kernel = facts[KERNEL]
+    step = find_step(facts, "kernel")
     if not kernel["cgroups"]:
         yield Finding(
             cause="no cgroups are mounted: no container can run",
@@ -489,18 +499,12 @@ def _cgroup(facts: Facts) -> Iterator[Finding]:
             fix=("mount -t cgroup2 none /sys/fs/cgroup",),
             explains=("unit.*", "eng.*", "consul.*", "swarm.*"),
         )
-    elif kernel["wants_memory"] and not kernel["has_memory"]:
-        yield Finding(
-            cause="the kernel does not account for memory: limits of containers do nothing",
-            evidence=(evidence,),
-            fix=("nodeagent status", "update-grub && systemctl reboot"),
-            severity=severity,
-        )
-    elif kernel["wants_memory"] and not kernel["has_swap"]:
-        yield note(
-            cause="the kernel does not account for swap: --memory-swap of containers does nothing",
-            evidence=(evidence,),
-        )
+    elif step.get("state") == "done" and "accounting is off" in step["sentence"]:
+        is_harmless = step["sentence"].startswith("swap") or kernel["is_container"]
+        report = note if is_harmless else warning
+        yield report(cause=step["sentence"][:MAX_SENTENCE], evidence=("nodeagent plan: kernel",))
+    else:
+        yield from step_findings(facts, "kernel")
 
 
 # The kernel's tables: the facts of how much is used and of the limit, what is in it, and the
@@ -520,7 +524,7 @@ def _sysctl(facts: Facts) -> Iterator[Finding]:
     A table is a warning from 90 % and a failure from 98 %: then connections, files or threads are
     refused to programs that have nothing to do with each other.
     """
-    settings = facts["host.settings"]
+    settings = facts[SETTINGS]
     for used_name, limit_name, content, setting in KERNEL_TABLES:
         used = settings.get(used_name, 0)
         limit = settings.get(limit_name, 0)

@@ -8,15 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from nodeagent import paths
+from nodeagent.diagnose.facts.network import PEERS, RESOLVER, Resolver
 from nodeagent.diagnose.findings import Facts, Finding, Severity, settling
-from nodeagent.machine.model import JsonObject
-from nodeagent.steps.dns import ADDRESS
+from nodeagent.diagnose.steps import step_findings
+from nodeagent.steps.dns import RESOLV_CONF
+
+# The changes by which the step `dns` has names reach Consul again.
+WAY_TO_CONSUL = f"^(re)?start {paths.DNS_UNIT}|^write {RESOLV_CONF}"
 
 
 def _dns(facts: Facts) -> Iterator[Finding]:
     """The first fault on the way of a name: no server, a dead one, or no way to Consul."""
-    dns = facts["net.dns"]
-    domain = facts.maybe("spec").get("domain", "consul")
+    dns = facts[RESOLVER]
     dead_servers = {}
     for server, answer in dns["answers"].items():
         if answer != "answers":
@@ -25,31 +28,11 @@ def _dns(facts: Facts) -> Iterator[Finding]:
         yield _no_server(dns)
     elif dead_servers:
         yield _dead_servers(facts, dead_servers)
-    elif not dns["has_address"]:
-        yield Finding(
-            cause=f"{ADDRESS}, where containers ask for names, is on no interface",
-            evidence=(f"ip address show nodeagent0; {paths.DNS_UNIT} puts it there",),
-            fix=(f"systemctl restart {paths.DNS_UNIT}",),
-            explains=("eng.dns", "consul.dns", "ag.status"),
-        )
-    elif dns["is_resolved"] and dns["is_resolved_active"] and domain not in dns["routed"]:
-        yield Finding(
-            cause=f"systemd-resolved was not told to ask Consul for names under {domain}",
-            evidence=(f"resolvectl domain nodeagent0: {' '.join(dns['routed']) or 'none'}",),
-            fix=(f"systemctl restart {paths.DNS_UNIT}",),
-            explains=("ag.status",),
-        )
-    elif not dns["is_resolved"] and dns["servers"][0] != ADDRESS:
-        first = dns["servers"][0]
-        yield Finding(
-            cause=f"/etc/resolv.conf names {first} before {ADDRESS}: names under {domain} fail",
-            evidence=(f"/etc/resolv.conf: nameserver {' '.join(dns['servers'])}",),
-            fix=("systemctl restart nodeagent",),
-            explains=("ag.status",),
-        )
+    else:
+        yield from step_findings(facts, "dns", WAY_TO_CONSUL, ("eng.dns", "consul.dns"))
 
 
-def _no_server(dns: JsonObject) -> Finding:
+def _no_server(dns: Resolver) -> Finding:
     """resolv.conf names nobody: no program of the machine resolves any name."""
     if dns["has_file"]:
         problem = "names no server"
@@ -73,7 +56,7 @@ def _dead_servers(facts: Facts, answers: Mapping[str, str]) -> Finding:
 
     That is a failure only where all are dead and the node needs names to find its cluster.
     """
-    dns = facts["net.dns"]
+    dns = facts[RESOLVER]
     server, answer = next(iter(answers.items()))
     problem = f"cannot be asked ({answer})"
     if answer == "timeout":
@@ -87,7 +70,7 @@ def _dead_servers(facts: Facts, answers: Mapping[str, str]) -> Finding:
         cause = f"the name server {', '.join(answers)} {problem}"
         if len(answers) == 1:
             cause += ", and there is no other"
-        if facts["net.peers"]["joins_by_name"]:
+        if facts[PEERS]["joins_by_name"]:
             severity = "fail"
     return Finding(
         cause=cause,

@@ -15,11 +15,24 @@ from typing import NamedTuple
 
 from nodeagent import paths
 from nodeagent.diagnose.checks import names, other_machines
-from nodeagent.diagnose.checks.engine_config import config
+from nodeagent.diagnose.checks.engine_questions import Commands, config
 from nodeagent.diagnose.checks.firewall import Packet, Tables, dropped, parsed
 from nodeagent.diagnose.checks.host import CLUSTER
+from nodeagent.diagnose.facts.engine_config import OPTIONS_FILE, options_in
+from nodeagent.diagnose.facts.network import (
+    BRIDGE_NAMES,
+    CARDS,
+    FIREWALL,
+    LISTENERS,
+    PEERS,
+    RESOLVER,
+    ROUTES,
+    Card,
+    Firewall,
+    Listener,
+    Route,
+)
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
-from nodeagent.machine.model import JsonObject
 from nodeagent.steps import dns
 
 VXLAN_BYTES = 50  # what VXLAN adds to each packet of an overlay network
@@ -27,8 +40,7 @@ VXLAN_BYTES = 50  # what VXLAN adds to each packet of an overlay network
 # Engine subtracts VXLAN_BYTES itself; it does not look at the interface.
 DRIVER_MTU = "com.docker.network.driver.mtu"
 DEFAULT_MTU_BELOW = 1500  # that the Engine assumes without the option
-BRIDGES = ("docker", "br-")  # how the names of Docker's bridges begin
-DOCKERS = (*BRIDGES, "veth", "nodeagent")  # interfaces that Docker and nodeagent make
+DOCKERS = (*BRIDGE_NAMES, "veth", "nodeagent")  # interfaces that Docker and nodeagent make
 
 Programs = tuple[str, ...]  # each by the beginning of its name
 # Which programs of ours need a port. The kernel cuts names off after 15 characters
@@ -63,14 +75,12 @@ PORTS_OUT: tuple[Port, ...] = (
 )
 ANY_ADDRESS = ("0.0.0.0", "::")  # who listens there takes what comes for any of the machine's
 
-Commands = tuple[str, ...]  # of a shell, for Finding.fix
 Dropped = dict[str, tuple[Packet, str]]  # by `tcp 8301`: a packet that is dropped, and the rule
 
 
 def _own_address(facts: Facts) -> str:
     """Return the cluster address: the one that the spec means now, else the recorded one."""
-    address = facts["net.cards"]["address"]
-    return str(address) if address else _recorded_address(facts)
+    return facts[CARDS]["address"] or _recorded_address(facts)
 
 
 def _recorded_address(facts: Facts) -> str:
@@ -78,20 +88,13 @@ def _recorded_address(facts: Facts) -> str:
     return str(facts["identity"].get("address", ""))
 
 
-def _cards(facts: Facts) -> dict[str, JsonObject]:
-    """Return this machine's interfaces by name."""
-    cards: dict[str, JsonObject] = facts["net.cards"]["cards"]
-    return cards
-
-
-def _cluster_card(facts: Facts) -> tuple[str, JsonObject]:
-    """Return the interface of the cluster address, and what is known of it; "" and {} for none."""
+def _cluster_card(facts: Facts) -> tuple[str, Card | None]:
+    """Return the name of the cluster address's interface, and that; "" and None for none."""
     own_address = _own_address(facts)
-    for name, card in _cards(facts).items():
-        addresses = [_without_prefix(address) for address in card["addresses"]]
-        if own_address in addresses:
+    for name, card in facts[CARDS]["cards"].items():
+        if own_address in map(_without_prefix, card["addresses"]):
             return name, card
-    return "", {}
+    return "", None
 
 
 def _without_prefix(address: str) -> str:
@@ -101,7 +104,7 @@ def _without_prefix(address: str) -> str:
 
 def _address(facts: Facts) -> Iterator[Finding]:
     """The cluster address may be gone, not clear from the spec, on a dead interface, or new."""
-    problem = facts["net.cards"]["problem"]  # why the spec's `address` means no address here
+    problem = facts[CARDS]["problem"]  # why the spec's `address` means no address here
     recorded = _recorded_address(facts)
     own_name, own_card = _cluster_card(facts)
     explains = (*CLUSTER, "unit.consul", "ag.*", "host.net.*", "host.dns")
@@ -118,7 +121,7 @@ def _address(facts: Facts) -> Iterator[Finding]:
             fix=(f"sudoedit {paths.SPEC}  # address: the one by which the others reach this node",),
             explains=explains,
         )
-    elif own_name and (not own_card["is_up"] or own_card["state"] == "down"):
+    elif own_card and (not own_card["is_up"] or own_card["state"] == "down"):
         yield Finding(
             cause=f"{own_name}, the interface of {_own_address(facts)}, is down",
             evidence=(f"/sys/class/net/{own_name}/operstate: {own_card['state']}",),
@@ -137,17 +140,11 @@ def _address(facts: Facts) -> Iterator[Finding]:
 
 def _lost_address(facts: Facts, explains: tuple[str, ...]) -> Finding | None:
     """No interface has the cluster address: it has gone, or the network is not up yet."""
-    problem = facts["net.cards"]["problem"]
+    problem = facts[CARDS]["problem"]
     recorded = _recorded_address(facts)
-    down = []
-    without_address = []
-    for name, card in _cards(facts).items():
-        if not _leads_outside(name):
-            continue
-        if card["state"] == "down":
-            down.append(name)
-        if not card["addresses"]:
-            without_address.append(name)
+    cards = {name: card for name, card in facts[CARDS]["cards"].items() if _leads_outside(name)}
+    down = [name for name in cards if cards[name]["state"] == "down"]
+    without_address = [name for name in cards if not cards[name]["addresses"]]
     faulty_cards = down or without_address
 
     if recorded:
@@ -162,10 +159,7 @@ def _lost_address(facts: Facts, explains: tuple[str, ...]) -> Finding | None:
     evidence += [f"ip address: {name} has no IPv4 address" for name in without_address]
     evidence.append(f"{paths.IDENTITY}: {recorded or 'no address'}")
     return Finding(
-        cause=cause,
-        evidence=tuple(evidence),
-        fix=_bring_up(faulty_cards),
-        explains=explains,
+        cause=cause, evidence=tuple(evidence), fix=_bring_up(faulty_cards), explains=explains
     )
 
 
@@ -192,7 +186,7 @@ def _leads_outside(card: str) -> bool:
 def _mtu(facts: Facts) -> Iterator[Finding]:
     """The interface may carry smaller packets than overlay networks send: big answers hang."""
     name, card = _cluster_card(facts)
-    mtu = card.get("mtu", 0)
+    mtu = card["mtu"] if card else 0
     sent_bytes = _mtu_below_overlays(facts)
     if mtu and name != "lo" and mtu < sent_bytes:
         yield warning(
@@ -225,15 +219,15 @@ def _network(text: str) -> IPv4Network:
     return IPv4Network(text, strict=False)
 
 
-def _route_to(facts: Facts, address: str) -> JsonObject | None:
+def _route_to(facts: Facts, address: str) -> Route | None:
     """Return the route that a packet takes by the main table; None if there is none."""
     target = IPv4Address(address)
-    routes = facts["net.routes"]["routes"]
+    routes = facts[ROUTES]["routes"]
     matching_routes = [route for route in routes if target in _network(route["network"])]
     return min(matching_routes, key=_rank, default=None)
 
 
-def _rank(route: JsonObject) -> tuple[int, int]:
+def _rank(route: Route) -> tuple[int, int]:
     """The kernel takes the narrowest network first, and of several routes the lowest metric."""
     network = _network(route["network"])
     return -network.prefixlen, route["metric"]
@@ -241,14 +235,14 @@ def _rank(route: JsonObject) -> tuple[int, int]:
 
 def _known_peers(facts: Facts) -> list[str]:
     """Return the others' addresses; one that Consul calls failed may only be out of reach."""
-    peers = facts["net.peers"]
+    peers = facts[PEERS]
     return [*peers["asked"], *peers.get("failed", ())]
 
 
 def _route(facts: Facts) -> Iterator[Finding]:
     """Where the packets to the others go, and what Docker's networks hide."""
     own_name, _ = _cluster_card(facts)
-    asked = facts["net.peers"]["asked"]
+    asked = facts[PEERS]["asked"]
     for peer in _known_peers(facts):
         if "connected" in asked.get(peer, {}).values():
             continue
@@ -262,7 +256,7 @@ def _route(facts: Facts) -> Iterator[Finding]:
         if route["is_refused"]:
             yield _no_way(facts, peer, "a route forbids the way", evidence)
             return
-        if card.startswith(BRIDGES) and card != own_name:
+        if card.startswith(BRIDGE_NAMES) and card != own_name:
             yield Finding(
                 cause=f"the way to {peer} leads into Docker's network {card}, {network}",
                 evidence=(evidence,),
@@ -276,7 +270,7 @@ def _route(facts: Facts) -> Iterator[Finding]:
 def _no_way(facts: Facts, peer: str, problem: str, evidence: str) -> Finding:
     """No packet gets to a machine of the cluster; without a server, the whole cluster is lost."""
     explains: tuple[str, ...] = ("host.net.peers",)
-    if peer in facts["net.peers"]["servers"]:
+    if peer in facts[PEERS]["servers"]:
         explains += CLUSTER
     return Finding(
         cause=f"{problem} to {peer}, a machine of the cluster",
@@ -304,27 +298,24 @@ def _overlaps(facts: Facts) -> Iterator[Finding]:
             hidden = f"the route {hidden_route['network']} of {hidden_route['card']}"
             yield _overlap(f"{docker_network}, overlaps {hidden}", name)
             return
-        for server in facts["net.dns"]["answers"]:
+        for server in facts[RESOLVER]["answers"]:
             if ":" not in server and _is_any_in([server], subnet):
                 yield _overlap(f"the name server {server} lies within {docker_network}", name)
                 return
 
 
-def _route_within(subnet: str, routes: Iterable[JsonObject]) -> JsonObject | None:
+def _route_within(subnet: str, routes: Iterable[Route]) -> Route | None:
     """Return the first route to other machines that has addresses of a subnet."""
     subnet_network = _network(subnet)
     for route in routes:
-        if not _leads_outside(route["card"]):
-            continue
-        network = _network(route["network"])
-        if network.overlaps(subnet_network):
+        if _leads_outside(route["card"]) and _network(route["network"]).overlaps(subnet_network):
             return route
     return None
 
 
-def _network_routes(facts: Facts) -> list[JsonObject]:
+def _network_routes(facts: Facts) -> list[Route]:
     """Return the routes of the main table, without the default ones."""
-    routes = facts["net.routes"]["routes"]
+    routes = facts[ROUTES]["routes"]
     return [route for route in routes if not route["network"].endswith("/0")]
 
 
@@ -337,11 +328,11 @@ def _docker_networks(facts: Facts) -> list[DockerNetwork]:
     networks = []
     for route in _network_routes(facts):
         card = route["card"]
-        if card.startswith(BRIDGES):
+        if card.startswith(BRIDGE_NAMES):
             bridge = DockerNetwork(card, route["network"], hides_routes=True)
             networks.append(bridge)
-    machines = [_own_address(facts), *facts["net.peers"]["asked"]]
-    overlays = facts["net.routes"]["overlays"]
+    machines = [_own_address(facts), *facts[PEERS]["asked"]]
+    overlays = facts[ROUTES]["overlays"]
     for subnet, name in overlays.items():
         has_machine = _is_any_in(machines, subnet)
         networks.append(DockerNetwork(name, subnet, has_machine))
@@ -367,7 +358,7 @@ def _ports(facts: Facts) -> Iterator[Finding]:
     """A foreign program has a port that one of ours needs; or ours has one open to everybody."""
     own_address = _own_address(facts)
     owners = _port_owners(facts)
-    for listener in facts["net.ports"]:
+    for listener in facts[LISTENERS]:
         port = listener["port"]
         programs = owners.get(port)
         if programs is None or not _is_in_the_way(listener, programs, own_address):
@@ -384,7 +375,7 @@ def _ports(facts: Facts) -> Iterator[Finding]:
     yield from _exposed(facts)
 
 
-def _is_in_the_way(listener: JsonObject, programs: Programs, own_address: str) -> bool:
+def _is_in_the_way(listener: Listener, programs: Programs, own_address: str) -> bool:
     """Whether a foreign program has the port where one of `programs` needs it."""
     needed_addresses = [own_address, "127.0.0.1"]
     if listener["port"] == 53:
@@ -407,7 +398,7 @@ def _port_owners(facts: Facts) -> dict[int, Programs]:
     return owners
 
 
-def _is_owner(listener: JsonObject, programs: Programs) -> bool:
+def _is_owner(listener: Listener, programs: Programs) -> bool:
     """Whether it is one of these programs, and as Consul the agent's own, not another one."""
     if not listener["program"].startswith(programs):
         return False
@@ -417,7 +408,7 @@ def _is_owner(listener: JsonObject, programs: Programs) -> bool:
     return listener["unit"] in our_units
 
 
-def _free(listener: JsonObject, programs: Programs) -> str:
+def _free(listener: Listener, programs: Programs) -> str:
     """Return the command that frees a port for `programs`, or that names the container to be ended.
 
     Most daemons try their port again by themselves. An Engine that cannot listen for its Swarm runs
@@ -442,7 +433,7 @@ def _free(listener: JsonObject, programs: Programs) -> str:
 def _exposed(facts: Facts) -> Iterator[Finding]:
     """What gives the whole cluster away to whoever reaches it: Consul's HTTP, a plain Engine."""
     public_addresses = _public_addresses(facts)
-    for listener in facts["net.ports"]:
+    for listener in facts[LISTENERS]:
         port = listener["port"]
         address = listener["address"]
         program = listener["program"]
@@ -470,7 +461,7 @@ def _exposed(facts: Facts) -> Iterator[Finding]:
 def _public_addresses(facts: Facts) -> list[str]:
     """Return this machine's addresses that the whole Internet reaches."""
     public_addresses = []
-    for card in _cards(facts).values():
+    for card in facts[CARDS]["cards"].values():
         for address in card["addresses"]:
             ip = IPv4Interface(address).ip
             if ip.is_global:
@@ -500,7 +491,7 @@ def _firewall(facts: Facts) -> Iterator[Finding]:
     A node that knows no other machine yet is judged by the first address of its network, where one
     may come: what would be dropped is worth a note then.
     """
-    firewall = facts["net.firewall"]
+    firewall = facts[FIREWALL]
     own_address = _own_address(facts)
     card, _ = _cluster_card(facts)
     known_peers = _known_peers(facts)
@@ -512,11 +503,9 @@ def _firewall(facts: Facts) -> Iterator[Finding]:
     packets_out = []
     for peer in known_peers or [first_address]:
         for protocol, port in _ports_in(facts):
-            packet = Packet(protocol, port, peer, own_address, card)
-            packets_in.append(packet)
+            packets_in.append(Packet(protocol, port, peer, own_address, card))
         for protocol, port in PORTS_OUT:
-            packet = Packet(protocol, port, own_address, peer, card, is_in=False)
-            packets_out.append(packet)
+            packets_out.append(Packet(protocol, port, own_address, peer, card, is_in=False))
     tables = parsed(firewall)
     problem = partial(
         Finding,
@@ -564,7 +553,7 @@ def _rules_of(dropped_packets: Dropped) -> tuple[str, ...]:
 def _cluster_network(facts: Facts, card: str) -> IPv4Network:
     """Return the network of the cluster address, which `card` has."""
     own_address = _own_address(facts)
-    for address in _cards(facts)[card]["addresses"]:
+    for address in facts[CARDS]["cards"][card]["addresses"]:
         has_network = not address.endswith("/32")
         if has_network and _without_prefix(address) == own_address:
             return _network(address)
@@ -574,23 +563,20 @@ def _cluster_network(facts: Facts, card: str) -> IPv4Network:
 
 def _container_names(facts: Facts, tables: Tables) -> Iterator[Finding]:
     """Containers ask this machine, which other firewalls than the cluster's see as from outside."""
-    bridge = _cards(facts).get("docker0") or {}
-    addresses = bridge.get("addresses", ())
-    if not addresses:
+    bridge = facts[CARDS]["cards"].get("docker0")
+    if not bridge or not bridge["addresses"]:
         return
-    network = _network(addresses[0])
+    network = _network(bridge["addresses"][0])
     if network.prefixlen > 30:
         return  # it has no room for a container
     container = str(network[-2])  # the last address that one can have
     question = Packet("udp", 53, container, dns.ADDRESS, "docker0")
     rule = dropped(tables, question)
-    if not rule:
-        return
-    engine_options = facts.maybe("engine.file").get("options") or {}
-    if dns.ADDRESS not in engine_options.get("dns", ()):
+    engine_options = options_in(facts.known(OPTIONS_FILE))
+    if not rule or dns.ADDRESS not in engine_options.get("dns", ()):
         return
     opening = f"iptables -I INPUT -d {dns.ADDRESS} -p udp --dport 53 -j ACCEPT"
-    if facts["net.firewall"]["has_ufw"]:
+    if facts[FIREWALL]["has_ufw"]:
         opening = f"ufw allow to {dns.ADDRESS} port 53"
     yield Finding(
         cause=f"the firewall here drops containers' DNS queries (to {dns.ADDRESS})",
@@ -599,7 +585,7 @@ def _container_names(facts: Facts, tables: Tables) -> Iterator[Finding]:
     )
 
 
-def _openings_in(firewall: JsonObject, ports: Iterable[str], network: IPv4Network) -> Commands:
+def _openings_in(firewall: Firewall, ports: Iterable[str], network: IPv4Network) -> Commands:
     """Return the commands that let packets to `ports` in, by what manages the firewall here."""
     if firewall["has_ufw"]:
         return tuple(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.diagnose.facts.packages import NOTHING
+from nodeagent.diagnose.facts.packages import NOTHING, PACKAGES, Packages
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
 
 # What a program that is gone can break.
@@ -13,7 +13,7 @@ EXPLAINS = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status", "host.sysctl"
 
 def _packages(facts: Facts) -> Iterator[Finding]:
     """A program that is gone is also said where nothing has missed it yet."""
-    packages = facts.newer("packages", NOTHING)
+    packages: Packages = facts.newer(PACKAGES.name, NOTHING)
     for package, files in packages["missing"].items():
         yield Finding(
             cause=f"{files[0]} is not there: it belongs to the package {package}",

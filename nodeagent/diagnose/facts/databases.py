@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.machine.bolt import EMPTY
-from nodeagent.machine.model import JsonObject
 
 CONTAINERD = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
 SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1.*/snapshots/*"
@@ -23,12 +24,14 @@ OF_ENGINE = (
 )
 
 
-def _databases(context: Context) -> JsonObject:
-    """Return the `troubles` of databases that cannot be opened, by their paths.
+class Databases(TypedDict):
+    troubles: dict[str, str]  # of those that cannot be opened, by their paths
+    # Whether containerd keeps images or containers, which its database alone knows. In older
+    # Engines it only runs the containers.
+    has_snapshots: bool
 
-    `has_snapshots` is whether containerd keeps images or containers, which its database alone
-    knows. In older Engines it only runs the containers.
-    """
+
+def _databases(context: Context) -> Databases:
     databases = [CONTAINERD, *CONSUL]
     for root in (data_root(context), SYSTEM_ENGINE_ROOT):
         for pattern in OF_ENGINE:
@@ -49,4 +52,5 @@ def _is_being_made(context: Context, path: str) -> bool:
     return file is None or context.probes.clock()["now"] - file.mtime_s < MAKING_S
 
 
-SOURCES = (Source("databases", _databases),)
+DATABASES = Source("databases", _databases)
+SOURCES = (DATABASES,)

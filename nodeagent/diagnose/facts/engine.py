@@ -13,18 +13,16 @@ import ipaddress
 import re
 import urllib.parse
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_object, twice
-from nodeagent.diagnose.facts.engine_config import data_root, file_options
+from nodeagent.diagnose.facts.engine_config import data_root, decoded, options_in
 from nodeagent.errors import HostError
-from nodeagent.machine import json_text
 from nodeagent.machine.containers import FILE as CONTAINER_FILE
 from nodeagent.machine.engine_program import CONSUL_TOKEN
 from nodeagent.machine.model import JsonObject, options_shown
-from nodeagent.machine.probes import Answer
-from nodeagent.steps.classic.port import DROP_IN
+from nodeagent.spec.engine_options import Options
 from nodeagent.steps.engine_state import FIRST_LINE, QUIET_LINE
 
 SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
@@ -40,16 +38,29 @@ MOST_RULES = 50
 MOST_LOGS = 3
 PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
 BIG_LOG_BYTES = 1 << 30
+STARTING = ("Starting docker.service", "Starting Docker ")  # systemd's words
 TOKEN = CONSUL_TOKEN  # others ask for it here
 
 
-def _ask(context: Context, path: str) -> Any:
+def _ask(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     """Return the body of the Engine's answer; raises HostError for any status but 200."""
-    answer: Answer = context.probes.get(f"{SOCKET}{path}", timeout_s=CALL_TIMEOUT_S)
+    answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
     if answer.status != 200:
         cause = f"status {answer.status}: {answer.body}"
         raise HostError("ask the Engine for", path, cause[:200])
     return answer.body
+
+
+def networks_of(context: Context, driver: str, timeout_s: float) -> list[JsonObject] | None:
+    """Return the Engine's networks of one driver; None where it does not list them."""
+    if not context.is_active(paths.ENGINE_UNIT):
+        return None
+    path = f"/networks?filters=%7B%22driver%22:%5B%22{driver}%22%5D%7D"
+    try:
+        networks = _ask(context, path, timeout_s)
+    except HostError:  # a manager without a leader does not answer
+        return None
+    return networks if isinstance(networks, list) else []
 
 
 def _object(value: Any) -> JsonObject:
@@ -65,12 +76,17 @@ def _text(answer: JsonObject, key: str) -> str:
 # -- the Engine itself
 
 
-def _socket(context: Context) -> JsonObject:
-    """Return how the socket answers, and by what server.
+class Ping(TypedDict, total=False):
+    """How the Engine's socket answers."""
 
-    `state` is answers, inactive, `status 500` and the like, or why there is no answer: directory,
-    absent, refused, timeout. A directory is in the way of an Engine that does not run, too.
-    """
+    # answers, inactive, `status 500` and the like; or why there is no answer: directory, absent,
+    # refused, timeout.
+    state: str
+    by: str  # the name that the server gives itself
+
+
+def _socket(context: Context) -> Ping:
+    """A directory is in the way of an Engine that does not run, too."""
     file = context.probes.stat(str(paths.ENGINE_SOCKET))
     if file is not None and file.is_directory:
         return {"state": "directory"}
@@ -80,26 +96,35 @@ def _socket(context: Context) -> JsonObject:
         answer = context.probes.get(f"{SOCKET}/_ping", timeout_s=PING_TIMEOUT_S)
     except HostError as error:
         return {"state": error.cause}
-    state = "answers"
-    if answer.status != 200:
-        state = f"status {answer.status}"
-    server = answer.headers.get("server", "")
-    return {"state": state, "by": server}
+    state = "answers" if answer.status == 200 else f"status {answer.status}"
+    return {"state": state, "by": answer.headers.get("server", "")}
 
 
-def _info(context: Context) -> JsonObject:
-    """Return what checks need of GET /info and GET /version."""
+class Info(TypedDict, total=False):
+    """What checks need of GET /info and GET /version; nothing while the Engine is down."""
+
+    version: str
+    api: list[str]  # the oldest version that it speaks, and the newest
+    options: Options
+    driver: str
+    root: str
+    warnings: list[str]
+    firewall: str
+    proxies: dict[str, str]
+    images: int | None
+    containers: int | None
+
+
+def _info(context: Context) -> Info:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     info = _object(_ask(context, "/info"))
     version = _object(_ask(context, "/version"))
-    oldest_api = _text(version, "MinAPIVersion")
-    newest_api = _text(version, "ApiVersion")
     firewall = _object(info.get("FirewallBackend"))
     warnings = info.get("Warnings") or []
     return {
         "version": _text(info, "ServerVersion"),
-        "api": [oldest_api, newest_api],
+        "api": [_text(version, "MinAPIVersion"), _text(version, "ApiVersion")],
         "options": options_shown(info),
         "driver": _text(info, "Driver"),
         "root": _text(info, "DockerRootDir"),
@@ -133,7 +158,12 @@ def line_time(line: str) -> float:
     return written_at.timestamp()
 
 
-def _log(context: Context) -> JsonObject:
+class Log(TypedDict):
+    lines: list[str]
+    reloaded_s: float  # since 1970; 0 if it was not reloaded
+
+
+def _log(context: Context) -> Log:
     """Return the Engine's errors and warnings since its last start, and when it was reloaded.
 
     Its other lines are left out: some show keys of the Swarm.
@@ -142,8 +172,8 @@ def _log(context: Context) -> JsonObject:
     trouble: list[str] = []
     reloaded_s = 0.0
     for line in lines:
-        if _is_start(line):  # what came before is another run's
-            trouble = []
+        if FIRST_LINE in line or line.startswith(STARTING):
+            trouble = []  # it was another run's
             reloaded_s = 0.0
         if "Got signal to reload" in line:
             reloaded_s = max(reloaded_s, line_time(line))
@@ -152,20 +182,23 @@ def _log(context: Context) -> JsonObject:
     return {"lines": trouble[-MOST_LINES:], "reloaded_s": reloaded_s}
 
 
-def _is_start(line: str) -> bool:
-    """Whether a start of the Engine begins here, by systemd's words or by its own."""
-    if FIRST_LINE in line:
-        return True
-    return line.startswith(("Starting docker.service", "Starting Docker "))
-
-
 # -- containers
 
 # The status of a container that has just begun, as the Engine words it.
 YOUNG = re.compile(r"Up (Less than a second|[1-9] seconds?)\b")
 
 
-def _loops(context: Context) -> list[JsonObject]:
+class Ending(TypedDict):
+    """How a container has ended last, and how often it was started again."""
+
+    name: str
+    restarts: int
+    error: str
+    status: int
+    is_killed: bool  # for want of memory
+
+
+def _loops(context: Context) -> list[Ending]:
     """Return containers that may end as soon as they are started, with how often and why."""
     if not context.is_active(paths.ENGINE_UNIT):
         return []
@@ -178,13 +211,11 @@ def _loops(context: Context) -> list[JsonObject]:
         is_restarting = container.get("State") == "restarting"
         if is_restarting or YOUNG.match(status):
             suspects.append(container["Id"])
-    inspected = suspects[:MOST_INSPECTED]
-    return [_how_it_ended(context, id_) for id_ in inspected]
+    return [_how_it_ended(context, id_) for id_ in suspects[:MOST_INSPECTED]]
 
 
-def _how_it_ended(context: Context, id_: str) -> JsonObject:
-    answer = _ask(context, f"/containers/{id_}/json")
-    container = _object(answer)
+def _how_it_ended(context: Context, id_: str) -> Ending:
+    container = _object(_ask(context, f"/containers/{id_}/json"))
     state = _object(container.get("State"))
     name = str(container.get("Name", id_))
     return {
@@ -206,8 +237,8 @@ def _unrestarted(context: Context) -> list[str]:
         return []
     names = []
     for path in context.probes.glob(f"{data_root(context)}/containers/*/{CONTAINER_FILE}"):
-        container = _json(context, path)
-        settings = _json(context, path.replace(CONTAINER_FILE, "hostconfig.json"))
+        container = as_object(context.text(path))
+        settings = as_object(context.text(path.replace(CONTAINER_FILE, "hostconfig.json")))
         state = _object(container.get("State"))
         labels = _object(_object(container.get("Config")).get("Labels"))
         policy = _text(_object(settings.get("RestartPolicy")), "Name")
@@ -217,14 +248,6 @@ def _unrestarted(context: Context) -> list[str]:
         if state.get("Running"):
             names.append(_text(container, "Name").lstrip("/"))
     return sorted(names)
-
-
-def _json(context: Context, path: str) -> JsonObject:
-    """Return a file's JSON object; {} for what is none, or is gone."""
-    try:
-        return _object(json_text.parse(context.text(path)))
-    except ValueError:
-        return {}
 
 
 # A line of `ps` with the seconds for which a docker-proxy has run, its protocol and its port.
@@ -243,23 +266,23 @@ def _ports(context: Context) -> dict[str, int]:
     for container in _ask(context, "/containers/json"):
         for port in container["Ports"]:
             published.add(f"{port.get('PublicPort')}/{port['Type']}")
+    pid = context.units[paths.ENGINE_UNIT]["MainPID"]
+    processes = context.probes.run("ps", "-ww", "-o", "etimes=,args=", "--pid", pid, "--ppid", pid)
     kept = {}
-    for age_s, protocol, number in PROXY.findall(_processes(context)):
+    for age_s, protocol, number in PROXY.findall(processes):
         port = f"{number}/{protocol}"
         if port not in published:
             kept[port] = int(age_s)
     return kept
 
 
-def _processes(context: Context) -> str:
-    """Return the Engine's process and its children, each with its age, as `ps` prints them."""
-    engine = context.units[paths.ENGINE_UNIT]
-    pid = engine["MainPID"]
-    selection = ("--pid", pid, "--ppid", pid)
-    return context.probes.run("ps", "-ww", "-o", "etimes=,args=", *selection)
+class BigLog(TypedDict):
+    path: str
+    size_bytes: int
+    name: str  # of its container
 
 
-def _logs(context: Context) -> list[JsonObject]:
+def _logs(context: Context) -> list[BigLog]:
     """Return the biggest logs of containers, above BIG_LOG_BYTES, with the containers' names."""
     folder = f"{data_root(context)}/containers"
     sizes = []
@@ -269,35 +292,27 @@ def _logs(context: Context) -> list[JsonObject]:
             if stat and stat.size_bytes > BIG_LOG_BYTES:
                 sizes.append((stat.size_bytes, path))
     sizes.sort(reverse=True)
-    logs: list[JsonObject] = []
+    logs = []
     for size_bytes, path in sizes[:MOST_LOGS]:
-        log = {
-            "path": path,
-            "size_bytes": size_bytes,
-            "name": _name_of(context, folder, path),
-        }
-        logs.append(log)
+        id_, _, _ = path.removeprefix(f"{folder}/").partition("/")
+        container = as_object(context.text(f"{folder}/{id_}/{CONTAINER_FILE}"))
+        name = _text(container, "Name").lstrip("/") or id_[:12]
+        logs.append(BigLog(path=path, size_bytes=size_bytes, name=name))
     return logs
-
-
-def _name_of(context: Context, folder: str, path: str) -> str:
-    """Return the name of the container that a file below `folder` belongs to, or its id."""
-    path_in_folder = path.removeprefix(f"{folder}/")
-    id_, _, _ = path_in_folder.partition("/")
-    text = context.text(f"{folder}/{id_}/config.v2.json")
-    config = as_object(text)
-    name = _text(config, "Name").lstrip("/")
-    return name or id_[:12]
 
 
 # -- networks
 
 
-def _firewall(context: Context) -> JsonObject:
-    """Return the Engine's chains in iptables, the jumps into them, and masqueraded networks.
+class Chains(TypedDict, total=False):
+    """The Engine's part of iptables; nothing while it is down."""
 
-    A chain is `TABLE NAME`, a jump `TABLE FROM TO`.
-    """
+    chains: list[str]  # `TABLE NAME`
+    jumps: list[str]  # into them: `TABLE FROM TO`
+    masqueraded: list[str]  # networks
+
+
+def _firewall(context: Context) -> Chains:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     chains: list[str] = []
@@ -323,7 +338,14 @@ def _firewall(context: Context) -> JsonObject:
     }
 
 
-def _other_rules(context: Context) -> JsonObject:
+class OtherChains(TypedDict, total=False):
+    shown: str  # nft | legacy: the rule set that `iptables` shows
+    name: str  # the other one
+    chains: int  # of the Engine's, in the other one
+    drops: bool  # by its policy for FORWARD
+
+
+def _other_rules(context: Context) -> OtherChains:
     """Return the Engine's rules where `iptables` does not look; {} if there is no such place.
 
     The kernel goes by two rule sets, nft's and the older one, and `iptables` is a link to the
@@ -331,70 +353,41 @@ def _other_rules(context: Context) -> JsonObject:
     """
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
-    shown = "legacy"
-    other = "nft"
     try:
         version = context.probes.run("iptables", "--version")
-        if "nf_tables" in version:
-            shown = "nft"
-            other = "legacy"
+        shown, other = ("nft", "legacy") if "nf_tables" in version else ("legacy", "nft")
         rules = context.probes.run(f"iptables-{other}-save")
     except HostError:  # a system with one of them
         return {}
     chains = re.findall(r"^:DOCKER", rules, re.MULTILINE)
     policy = re.search(r"^:FORWARD DROP", rules, re.MULTILINE)
-    return {
-        "shown": shown,
-        "name": other,
-        "chains": len(chains),
-        "drops": policy is not None,
-    }
+    return {"shown": shown, "name": other, "chains": len(chains), "drops": policy is not None}
 
 
-def _bridges(context: Context) -> JsonObject:
-    """Return this machine's bridges for containers, the networks that need one, and its addresses.
-
-    `networks` is None where the Engine does not list them.
-    """
-    interfaces = context.probes.interfaces()
-    bridges = {}
-    addresses = []
-    for name, interface in interfaces.items():
-        if name.startswith(("docker", "br-")):
-            bridges[name] = interface
-        for address_and_length in interface["addresses"]:
-            address, _, _ = address_and_length.partition("/")
-            addresses.append(address)
-    networks: list[dict[str, str]] | None = None
-    if context.is_active(paths.ENGINE_UNIT):
-        with contextlib.suppress(HostError):  # a manager without a leader does not answer
-            networks = _bridge_networks(context)
-    return {"bridges": bridges, "networks": networks, "addresses": sorted(addresses)}
+class BridgeNetwork(TypedDict):
+    name: str
+    bridge: str  # the name of its interface
 
 
-def _bridge_networks(context: Context) -> list[dict[str, str]]:
-    """Return each network of the driver `bridge`, with the name of its interface."""
-    networks = _ask(context, "/networks?filters=%7B%22driver%22:%5B%22bridge%22%5D%7D")
-    if not isinstance(networks, list):
-        return []
-    named = []
-    for network in map(_object, networks):
-        name = _text(network, "Name")
-        bridge = _bridge_of(network)
-        named.append({"name": name, "bridge": bridge})
-    return named
+class Bridges(TypedDict):
+    networks: list[BridgeNetwork] | None  # None where the Engine does not list them
 
 
-def _bridge_of(network: JsonObject) -> str:
-    """Return the name of a network's interface, which the Engine makes up if nobody gave one."""
-    options = _object(network.get("Options"))
-    given_name = options.get("com.docker.network.bridge.name")
-    if given_name:
-        return str(given_name)
-    if _text(network, "Name") == "docker_gwbridge":
-        return "docker_gwbridge"
-    id_ = _text(network, "Id")
-    return f"br-{id_[:12]}"
+def _bridges(context: Context) -> Bridges:
+    """Return the networks that need a bridge; the source `net.cards` has those that there are."""
+    networks = networks_of(context, "bridge", CALL_TIMEOUT_S)
+    if networks is None:
+        return {"networks": None}
+    return {"networks": [_bridge_network(network) for network in networks]}
+
+
+def _bridge_network(network: JsonObject) -> BridgeNetwork:
+    """The Engine makes up the name of a network's interface if nobody gave one."""
+    name = _text(network, "Name")
+    bridge = _text(_object(network.get("Options")), "com.docker.network.bridge.name")
+    if not bridge:
+        bridge = name if name == "docker_gwbridge" else f"br-{_text(network, 'Id')[:12]}"
+    return {"name": name, "bridge": bridge}
 
 
 def _dns(context: Context) -> dict[str, str]:
@@ -402,7 +395,7 @@ def _dns(context: Context) -> dict[str, str]:
 
     `loopback` ones are not asked: in a container, another machine answers there than here.
     """
-    servers = file_options(context).get("dns")
+    servers = options_in(decoded(context.text(paths.DAEMON_JSON))).get("dns")
     if not isinstance(servers, list):
         return {}
     answers = {}
@@ -422,46 +415,25 @@ def _dns(context: Context) -> dict[str, str]:
 # -- the port of a classic Swarm
 
 
-def _port(context: Context) -> JsonObject:
-    """Return the state of what the Engine's port in a classic Swarm needs; {} where there is none.
+class Classic(TypedDict, total=False):
+    """What the step `port` does not see of an Engine in a classic Swarm; nothing in any other."""
 
-    Of the Engine's token for Consul only this is told: whether there is one, and whether the
-    running Engine has the same.
-    """
+    is_token_in_use: bool  # the running Engine shows Consul the one that is on the disk
+    certificate: JsonObject  # as `Probes.certificates` describes it; {} if it cannot be read
+
+
+def _port(context: Context) -> Classic:
     if context.mode != "classic":
         return {}
-    assignments = context.text(paths.ENGINE_ENVIRONMENT).splitlines()
-    token = _token(assignments)
-    environment = _environment(context)
-    is_token_in_use = environment is None or _token(environment) == token
-    return {
-        "drop_in": _drop_in(context),
-        "has_socket_file": context.has(paths.ENGINE_PORT_SOCKET),
-        "has_token": bool(token),
-        "is_token_in_use": is_token_in_use,
-        "certificate": _certificate(context, str(paths.ENGINE_CERTIFICATE)),
-        "authorities": _certificate(context, str(paths.ENGINE_AUTHORITIES)),
-    }
-
-
-def _drop_in(context: Context) -> str:
-    """Return how our drop-in for docker.service is: absent | same | changed."""
-    text = context.probes.read(str(paths.ENGINE_DROP_IN))
-    if text is None:
-        return "absent"
-    return "same" if text == DROP_IN else "changed"
-
-
-def _environment(context: Context) -> list[str] | None:
-    """Return the variables of the running Engine; None if it does not run."""
-    unit = context.units.get(paths.ENGINE_UNIT, {})
-    pid = unit.get("MainPID", "0")
-    if pid == "0":
-        return None
+    token = _token(context.text(paths.ENGINE_ENVIRONMENT).splitlines())
+    pid = context.unit(paths.ENGINE_UNIT).get("MainPID", "0")
     variables = context.probes.read(f"/proc/{pid}/environ")
-    if variables is None:
-        return None
-    return variables.split("\0")
+    is_token_in_use = variables is None or _token(variables.split("\0")) == token
+    pem = context.text(paths.ENGINE_CERTIFICATE)
+    certificate: JsonObject = {}
+    with contextlib.suppress(HostError, IndexError):  # the step says that it is damaged
+        certificate = context.probes.certificates(pem)[0] if pem else {}
+    return {"is_token_in_use": is_token_in_use, "certificate": certificate}
 
 
 def _token(assignments: Iterable[str]) -> str:
@@ -473,31 +445,29 @@ def _token(assignments: Iterable[str]) -> str:
     return ""
 
 
-def _certificate(context: Context, path: str) -> JsonObject:
-    """Return a certificate's names and times, or why it cannot be read; {} if it is not there."""
-    text = context.probes.read(path)
-    if text is None:
-        return {}
-    try:
-        certificates = context.probes.certificates(text)
-    except HostError as error:
-        return {"problem": error.cause}
-    if not certificates:
-        return {"problem": "it holds no certificate"}
-    return {"problem": "", **certificates[0]}
-
-
+PING = Source("engine.socket", _socket)
+INFO = Source("engine.info", _info)
+LOG = Source("engine.log", _log)
+LOOPS = Source("engine.loops", _loops)
+UNRESTARTED = Source("engine.unrestarted", _unrestarted)
+KEPT_PORTS = Source("engine.ports", _ports)
+BIG_LOGS = Source("engine.logs", _logs)
+CHAINS = Source("engine.firewall", _firewall)
+OTHER_CHAINS = Source("engine.firewall.other", _other_rules)
+BRIDGES = Source("engine.bridges", _bridges)
+DNS_ANSWERS = Source("engine.dns", _dns)
+CLASSIC = Source("engine.port", _port)
 SOURCES = (
-    Source("engine.socket", _socket),
-    Source("engine.info", _info),
-    Source("engine.log", _log),
-    Source("engine.loops", _loops),
-    Source("engine.unrestarted", _unrestarted),
-    Source("engine.ports", _ports),
-    Source("engine.logs", _logs),
-    Source("engine.firewall", _firewall),
-    Source("engine.firewall.other", _other_rules),
-    Source("engine.bridges", _bridges),
-    Source("engine.dns", _dns),
-    Source("engine.port", _port),
+    PING,
+    INFO,
+    LOG,
+    LOOPS,
+    UNRESTARTED,
+    KEPT_PORTS,
+    BIG_LOGS,
+    CHAINS,
+    OTHER_CHAINS,
+    BRIDGES,
+    DNS_ANSWERS,
+    CLASSIC,
 )

@@ -11,10 +11,8 @@ import contextlib
 import json
 import re
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, since_boot_s
@@ -25,7 +23,7 @@ from nodeagent.machine.adapters.dockerd import Dockerd
 from nodeagent.machine.engine_program import VALIDATE_SINCE, version_of
 from nodeagent.machine.model import JsonObject, Word
 from nodeagent.spec import engine_options
-from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT
+from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT, Options
 from nodeagent.steps.mode import SWARM_STATE
 
 # Keys whose texts may be secret: proxies are given with passwords, some log drivers with tokens.
@@ -41,12 +39,29 @@ MOST_CHARACTERS = 400  # of the Engine's words on its file
 # -- daemon.json
 
 
-def _file(context: Context) -> JsonObject:
-    """Return the `state` of daemon.json; if it can be read, `decoded` and `missing`, too.
+class JsonProblem(TypedDict):
+    """Where a text ends to be JSON."""
 
-    `state` is absent, dangling (a link to nothing), directory, unreadable or file. `missing` are
-    options with the path that they name, where no file is.
-    """
+    kind: str  # empty | html | encoding | comma | syntax
+    words: str  # complete "daemon.json …"
+    line: int  # from 1 on; 0 where the decoder does not say
+    column: int
+
+
+class OptionsFile(TypedDict, total=False):
+    """daemon.json. One that cannot be read has a `state`, and little else."""
+
+    state: str  # absent | dangling (a link to nothing) | directory | unreadable | file
+    why: str  # it is unreadable
+    mtime_s: float
+    options: Any  # without secrets; an object, if all is well
+    problem: JsonProblem | None
+    twice: list[str]  # names that are given more than once
+    has_mark: bool  # of its byte order
+    missing: list[str]  # `OPTION PATH`, where no file is
+
+
+def _file(context: Context) -> OptionsFile:
     path = str(paths.DAEMON_JSON)
     stat = context.probes.stat(path)
     if stat is None:
@@ -54,21 +69,23 @@ def _file(context: Context) -> JsonObject:
         return {"state": "dangling" if is_link else "absent"}
     if stat.is_directory:
         return {"state": "directory"}
-    about = {"state": "file", "mtime_s": stat.mtime_s}
     try:
-        text = context.probes.read(path) or ""
+        file = decoded(context.text(path))
     except HostError as error:
         if not context.probes.is_root():
             raise
-        return {**about, "state": "unreadable", "why": error.cause}
-    contents = decoded(text)
-    missing = _missing_files(context, contents["options"])
-    return {**about, **contents, "missing": missing}
+        return {"state": "unreadable", "mtime_s": stat.mtime_s, "why": error.cause}
+    missing = _missing_files(context, options_in(file))
+    return {**file, "state": "file", "mtime_s": stat.mtime_s, "missing": missing}
 
 
-def _missing_files(context: Context, options: Any) -> list[str]:
-    if not isinstance(options, dict):
-        return []
+def options_in(file: OptionsFile | None) -> Options:
+    """Return the options in daemon.json, as far as they can be read."""
+    options = file.get("options") if file else None
+    return options if isinstance(options, dict) else {}
+
+
+def _missing_files(context: Context, options: Options) -> list[str]:
     missing = []
     for key in FILE_OPTIONS:
         path = options.get(key)
@@ -79,108 +96,45 @@ def _missing_files(context: Context, options: Any) -> list[str]:
     return missing
 
 
-def decoded(text: str) -> JsonObject:
+def decoded(text: str) -> OptionsFile:
     """Return the options in a text, without secrets, and what is wrong with it as JSON.
 
-    Keys: options; problem ({} for none), with kind, words, line and column; twice, the names that
-    are given more than once; and has_mark, for a byte-order mark. Unlike `engine_options.parse`,
-    which refuses a file, this says exactly where it is wrong.
+    Unlike `engine_options.parse`, which refuses a file, this reads all that some Engine takes.
     """
     without_mark = text.removeprefix("\ufeff")
-    repeated: list[str] = []
-    about: JsonObject = {
-        "has_mark": without_mark != text,
-        "twice": repeated,
-        "problem": {},
-        "options": {},
-    }
-    if not without_mark.strip():
-        problem = {"kind": "empty", "words": "is empty"}
-        return {**about, "problem": problem}
+    file = OptionsFile(has_mark=without_mark != text, twice=[], problem=None, options={})
 
     def note_repeated(pairs: list[tuple[str, Any]]) -> JsonObject:
         counts = Counter(name for name, _ in pairs)
-        for name, count in sorted(counts.items()):
-            if count > 1:
-                repeated.append(name)
+        file["twice"] += [name for name in sorted(counts) if counts[name] > 1]
         return dict(pairs)
 
     try:
-        options = json_text.parse(without_mark, note_repeated)
+        file["options"] = masked(json_text.parse(without_mark, note_repeated))
     except json.JSONDecodeError as error:
-        problem = _syntax_error(without_mark, error)
-        return {**about, "problem": problem}
+        file["problem"] = _syntax_error(without_mark, error)
     except ValueError as error:
-        problem = {"kind": "syntax", "words": f"holds {error}"}
-        return {**about, "problem": problem}
-    return {**about, "options": masked(options)}
+        file["problem"] = JsonProblem(kind="syntax", words=f"holds {error}", line=0, column=0)
+    return file
 
 
-@dataclass(frozen=True)
-class _Mistake:
-    """What people write that is no JSON, by the text around the place where the decoder stops."""
-
-    before: str  # a pattern for the end of the text before that place
-    after: str  # a pattern for the beginning of the text from there on
-    kind: str
-    words: str
-
-
-WRONG_BEGINNINGS = (
-    _Mistake("", r"<", "html", "holds HTML or XML (it begins with <), not JSON"),
-    _Mistake("", r"[\ufffd\0]", "encoding", "is not UTF-8 text"),
-    _Mistake("", r"[^{\[]", "syntax", "does not begin with {"),
-)
-MISTAKES = (
-    _Mistake(r",\s*", r"[}\]]", "comma", "has a trailing comma"),
-    _Mistake("", r",\s*[}\]]", "comma", "has a trailing comma"),
-    _Mistake("", r"//|/\*|#", "comment", "has a comment, which JSON does not allow"),
-    _Mistake("", "['\u2018\u2019\u201c\u201d]", "quotes", 'has quotes other than "'),
-    _Mistake("", r"[\ufffd\0]", "encoding", "is not UTF-8 text"),
-    _Mistake("", r"\s*\Z", "short", "ends without its closing bracket"),
-)
-DECODER_MESSAGES = {  # Python's, and what they mean for the file
-    "Expecting ',' delimiter": "misses a comma or a closing bracket",
-    "Expecting ':' delimiter": "misses a colon",
-    "Expecting property name enclosed in double quotes": "misses a key in double quotes",
-    "Expecting value": "misses a value",
-    "Unterminated string starting at": "has a string without its closing quote",
-    "Invalid control character at": "has a line break or tab inside quotes",
-    "Extra data": "goes on after its closing bracket",
-}
-
-
-def _syntax_error(text: str, error: json.JSONDecodeError) -> JsonObject:
-    """Return the kind of mistake, the words for it, and its line and column, from 1 on."""
-    beginning = text.lstrip()
-    for mistake in WRONG_BEGINNINGS:
-        if re.match(mistake.after, beginning):
-            return {
-                "kind": mistake.kind,
-                "words": mistake.words,
-                "line": 1,
-                "column": 1,
-            }
-    position = error.pos
-    text_before = text[:position]
-    text_after = text[position:]
-    kind = "syntax"
-    words = DECODER_MESSAGES.get(error.msg, f"is not JSON: {error.msg}")
-    for mistake in MISTAKES:
-        before = re.search(rf"(?:{mistake.before})\Z", text_before)
-        if before and re.match(mistake.after, text_after):
-            kind = mistake.kind
-            words = mistake.words
-            if kind == "comma":  # and not at the bracket after it
-                position = before.start()
-            break
-    line_start = text.rfind("\n", 0, position)
-    return {
-        "kind": kind,
-        "words": words,
-        "line": text.count("\n", 0, position) + 1,
-        "column": position - line_start,
-    }
+def _syntax_error(text: str, error: json.JSONDecodeError) -> JsonProblem:
+    """Return what is wrong in the decoder's words, but where these mislead."""
+    up_to_comma = text[: error.pos + 1].rstrip("]}").rstrip()
+    comma_at = len(up_to_comma) - 1
+    if not text.strip():
+        kind, words = "empty", "is empty"
+    elif text.lstrip().startswith("<"):
+        kind, words = "html", "holds HTML or XML (it begins with <), not JSON"
+    elif text.startswith(("\ufffd", "\0"), error.pos):
+        kind, words = "encoding", "is not UTF-8 text"
+    elif re.match(r",\s*[]}]", text[comma_at:]):
+        kind, words = "comma", "has a trailing comma"
+        error = json.JSONDecodeError(words, text, comma_at)  # some Pythons stop at the bracket
+    else:
+        found = repr(text[error.pos]) if error.pos < len(text) else "its end"
+        kind, words = "syntax", f"is not JSON: {error.msg.removesuffix(' at')} at {found}"
+    return JsonProblem(kind=kind, words=words, line=error.lineno, column=error.colno)
 
 
 def masked(value: Any, key: str = "") -> Any:
@@ -194,96 +148,83 @@ def masked(value: Any, key: str = "") -> Any:
     return value
 
 
-def file_options(context: Context) -> JsonObject:
-    """Return the options in daemon.json, without secrets, as far as they can be read."""
-    text = context.text(paths.DAEMON_JSON)
-    options = decoded(text)["options"]
-    return options if isinstance(options, dict) else {}
-
-
 # -- the unit and the program
 
 
-@dataclass(frozen=True)
-class _EngineUnit:
+class Flag(TypedDict):
+    """An option on the Engine's command line."""
+
+    values: list[str]
+    place: str  # the file that gives it
+
+
+class EngineService(TypedDict):
     """How systemd starts the Engine."""
 
-    properties: Mapping[str, str]
+    flags: dict[str, Flag]  # by their names in daemon.json
+    drop_ins: list[str]
     environment_files: list[str]
-    command: tuple[Word, ...]  # with the variables of those files put in
+    containerd: str  # the socket that it is told to use; "" for none
+    has_containerd: bool
 
 
-def _engine_unit(context: Context) -> _EngineUnit:
-    """Ask systemd for docker.service, and read its drop-ins and files of environment."""
+def _show_unit(context: Context) -> tuple[tuple[Word, ...], list[str], list[str]]:
+    """Return the command of docker.service, its drop-ins, and its files of environment.
+
+    The variables of these files are put into the command.
+    """
     properties = ",".join(systemd.PROPERTIES)
     output = context.probes.run(
         "systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT
     )
-    values, files = systemd.properties(output)
-    texts: dict[str, str] = {}
-    for file in (*values["DropInPaths"].split(), *files):
-        text = context.probes.read(file)
-        if text is not None:
-            texts[file] = text
-    command = systemd.command(values, texts)
-    return _EngineUnit(values, files, command)
+    values, environment_files = systemd.properties(output)
+    drop_ins = values["DropInPaths"].split()
+    texts = {file: context.text(file) for file in (*drop_ins, *environment_files)}
+    return systemd.command(values, texts), drop_ins, environment_files
 
 
-def _unit(context: Context) -> JsonObject:
-    """Return the unit's flags, drop-ins and files of environment, and its containerd's socket."""
-    unit = _engine_unit(context)
-    flags = engine_options.flags(unit.command)
+def _unit(context: Context) -> EngineService:
+    command, drop_ins, environment_files = _show_unit(context)
+    flags = {}
+    for key, flag in engine_options.flags(command).items():
+        flags[key] = Flag(values=masked(list(flag.values), key), place=flag.place)
     containerd = ""
+    has_containerd = True
     if "containerd" in flags:
-        containerd = flags["containerd"].values[-1]
-    shown_flags = {}
-    for key, flag in flags.items():
-        values = masked(list(flag.values), key)
-        shown_flags[key] = {"values": values, "place": flag.place}
-    drop_ins = unit.properties.get("DropInPaths", "")
+        containerd = flags["containerd"]["values"][-1]
+        socket = context.probes.stat(containerd)
+        has_containerd = socket is not None and not socket.is_directory
     return {
-        "flags": shown_flags,
-        "drop_ins": drop_ins.split(),
-        "environment_files": unit.environment_files,
+        "flags": flags,
+        "drop_ins": drop_ins,
+        "environment_files": environment_files,
         "containerd": containerd,
-        "has_containerd": not containerd or _is_file(context, containerd),
+        "has_containerd": has_containerd,
     }
 
 
-def _is_file(context: Context, path: str) -> bool:
-    """Whether there is a socket, or any other file that is no directory."""
-    file = context.probes.stat(path)
-    return file is not None and not file.is_directory
+class Program(TypedDict):
+    """The installed dockerd, which may be newer than the one that runs."""
+
+    version: str  # "" if there is none
+    # None where it does not matter, or the Engine runs and so has shown it: to find it out takes a
+    # search through the whole program.
+    has_consul: bool | None
+    refusal: str | None  # of daemon.json: "" if it takes the file, None if it cannot be asked
 
 
-def _program(context: Context) -> JsonObject:
-    """Return the installed Engine's version, its verdict on its file, and whether it has Consul.
-
-    `has_consul` is None where it does not matter, or the Engine runs and so has shown it: to find
-    it out takes a search through the whole program.
-    """
-    program = _installed_program(context)
+def _program(context: Context) -> Program:
+    program = next(filter(context.has, engine_program.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
     output = context.probes.version_output(str(program))
     version = engine_program.version_printed(output)
     has_consul = None
-    text = context.text(paths.DAEMON_JSON)
-    names_store = engine_options.names_store(text)
+    names_store = engine_options.names_store(context.text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = Dockerd().has_consul()
-    return {
-        "version": version,
-        "has_consul": has_consul,
-        "refusal": _refusal(context, program, version),
-    }
-
-
-def _installed_program(context: Context) -> Path | None:
-    for program in engine_program.PROGRAMS:
-        if context.has(program):
-            return program
-    return None
+    refusal = _refusal(context, program, version)
+    return {"version": version, "has_consul": has_consul, "refusal": refusal}
 
 
 def _refusal(context: Context, program: Path, version: str) -> str | None:
@@ -292,17 +233,15 @@ def _refusal(context: Context, program: Path, version: str) -> str | None:
     One before 23.0 cannot without a file of ours beside it, and diagnose writes none. Only root can
     have it read the keys that daemon.json names.
     """
-    if not context.has(paths.DAEMON_JSON):
-        return None
-    if not context.probes.is_root():
+    if not context.has(paths.DAEMON_JSON) or not context.probes.is_root():
         return None
     if not version or version_of(version) < VALIDATE_SINCE:
         return None
     if _works_with_file(context):
         return ""
     try:
-        unit = _engine_unit(context)
-        validation = engine_program.validation(program, unit.command, paths.DAEMON_JSON)
+        command, _, _ = _show_unit(context)
+        validation = engine_program.validation(program, command, paths.DAEMON_JSON)
         context.probes.run(*validation)
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time
@@ -333,26 +272,21 @@ def _works_with_file(context: Context) -> bool:
 # -- what the agent applied
 
 
-def _record(context: Context) -> JsonObject:
-    """Return what the agent applied and since when, what it had to take back, and if it is busy."""
-    text = context.probes.read(str(paths.ENGINE_RECORD))
+class Applied(TypedDict):
+    """What the agent has put into daemon.json."""
+
+    options: Options  # flat
+    since: float  # when it saw the Engine run with them, in s since 1970
+    is_busy: bool  # it is about to restart the Engine, or to see whether it runs as it should
+
+
+def _record(context: Context) -> Applied:
     try:
-        record = engine_options.Record.parse(text)
-    except ValueError as error:
-        return {
-            "problem": str(error),
-            "options": {},
-            "since": 0.0,
-            "is_busy": False,
-        }
-    is_restart_due = context.has(paths.RESTART_PENDING)
-    return {
-        "problem": "",
-        "options": masked(record.options),
-        "since": record.since,
-        "is_busy": bool(record.trial) or is_restart_due,
-        "refused": record.words if record.blames_options else "",
-    }
+        record = engine_options.Record.parse(context.probes.read(str(paths.ENGINE_RECORD)))
+    except ValueError:  # the step `engine` says so
+        return {"options": {}, "since": 0.0, "is_busy": False}
+    is_busy = bool(record.trial) or context.has(paths.RESTART_PENDING)
+    return {"options": masked(record.options), "since": record.since, "is_busy": is_busy}
 
 
 # -- the data-root
@@ -368,35 +302,41 @@ def data_root(context: Context) -> str:
     with contextlib.suppress(HostError):  # a full disk may be why systemd does not answer
         unit = context.units.get(paths.ENGINE_UNIT, {})
         start = unit.get("ExecStart", "")
-    command: list[Word] = []
-    for word in start.split():
-        text = word.rstrip(";")
-        command.append(Word(text, place=""))
+    command = [Word(word.rstrip(";"), place="") for word in start.split()]
     daemon_json = context.text(paths.DAEMON_JSON)
     root = engine_options.data_root(daemon_json, command)
     return str(root)
 
 
-def _root(context: Context) -> JsonObject:
-    """Return the Engine's directory of data, and what of it is known from outside.
+class DataRoot(TypedDict):
+    """The Engine's directory of data, as far as it is known from outside."""
 
-    Keys that begin with `default_` are for the usual place, where the Engine's data may have been
-    left when it was moved; nothing is counted there while that is the place in use.
-    """
+    path: str
+    is_there: bool  # also true for a link to nothing
+    is_directory: bool
+    link: str
+    uid: int
+    not_mounted: str
+    entries: int
+    has_swarm: bool
+    images: dict[str, int]  # their number, by the storage driver that keeps them
+    containers: int
+    default_images: dict[str, int]  # what is left in the usual place, if this is another one
+    default_containers: int
+
+
+def _root(context: Context) -> DataRoot:
     root = data_root(context)
     stat = context.probes.stat(root)
-    space = context.probes.space(root)
-    is_there = bool(context.probes.glob(root))  # also true for a link to nothing
+    is_there = bool(context.probes.glob(root))
     link = stat.link if stat else ""
     if is_there and stat is None:
-        output = context.probes.run("readlink", "-m", root)
-        link = output.strip()
+        link = context.probes.run("readlink", "-m", root).strip()
     default_images: dict[str, int] = {}
     default_containers = 0
-    default_root = str(DEFAULT_DATA_ROOT)
-    if root != default_root:
-        default_images = _images(context, default_root)
-        default_containers = _containers(context, default_root)
+    if root != str(DEFAULT_DATA_ROOT):
+        default_images = _images(context, str(DEFAULT_DATA_ROOT))
+        default_containers = len(context.probes.glob(f"{DEFAULT_DATA_ROOT}/containers/*"))
     return {
         "path": root,
         "is_there": is_there,
@@ -404,11 +344,10 @@ def _root(context: Context) -> JsonObject:
         "link": link,
         "uid": stat.uid if stat else 0,
         "not_mounted": _not_mounted(context, root),
-        "is_read_only": bool(space and space.is_read_only),
         "entries": len(context.probes.glob(f"{root}/*")),
         "has_swarm": context.has(f"{root}/{SWARM_STATE}"),
         "images": _images(context, root),
-        "containers": _containers(context, root),
+        "containers": len(context.probes.glob(f"{root}/containers/*")),
         "default_images": default_images,
         "default_containers": default_containers,
     }
@@ -422,11 +361,6 @@ def _images(context: Context, root: str) -> dict[str, int]:
         driver, _, _ = path_in_folder.partition("/")
         images[driver] += 1
     return images
-
-
-def _containers(context: Context, root: str) -> int:
-    folders = context.probes.glob(f"{root}/containers/*")
-    return len(folders)
 
 
 def _not_mounted(context: Context, root: str) -> str:
@@ -450,10 +384,9 @@ def _not_mounted(context: Context, root: str) -> str:
     return ""
 
 
-SOURCES = (
-    Source("engine.file", _file),
-    Source("engine.unit", _unit),
-    Source("engine.program", _program),
-    Source("engine.record", _record),
-    Source("engine.root", _root),
-)
+OPTIONS_FILE = Source("engine.file", _file)
+ENGINE_SERVICE = Source("engine.unit", _unit)
+PROGRAM = Source("engine.program", _program)
+APPLIED = Source("engine.record", _record)
+DATA_ROOT = Source("engine.root", _root)
+SOURCES = (OPTIONS_FILE, ENGINE_SERVICE, PROGRAM, APPLIED, DATA_ROOT)

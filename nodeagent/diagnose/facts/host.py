@@ -13,19 +13,18 @@ from __future__ import annotations
 import email.utils
 import re
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict, cast
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import systemd
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes import Probes
 from nodeagent.steps import disks, kernel
 
 JOURNAL = "/var/log/journal"
-SHORT = 0.1  # the share of free space below which the biggest logs are looked for
+SHORT = 0.1  # the share of free space below which what takes it is looked for
 MOST_FILES = 500  # that are looked at in each directory of logs
 # Files that daemons of a node write to all the time: the latest shows how late it is at least.
 WRITTEN = (
@@ -57,7 +56,7 @@ REFUSAL = re.compile(  # modprobe.d(5)
 )
 MODULE_LIST_BYTES = 4_194_304  # of modules.dep, of which Probes.read returns 256 KiB otherwise
 # proc(5) and Documentation/admin-guide/sysctl
-SETTINGS = {
+SYSCTLS = {
     "ip_forward": "net/ipv4/ip_forward",
     "bridge_iptables": "net/bridge/bridge-nf-call-iptables",
     "conntrack_count": "net/netfilter/nf_conntrack_count",
@@ -66,37 +65,52 @@ SETTINGS = {
 }
 
 
-def _disks(context: Context) -> JsonObject:
-    """Return the file system of each directory that a node writes to.
+class FileSystem(TypedDict):
+    """The fields of `probes.Space`."""
 
-    If one of them is short of space, `biggest` names the logs that take most of it.
-    """
-    engine_root = data_root(context)
-    directories = (
-        "/",
-        engine_root,
-        containerd_root(context),
-        str(paths.STATE),
-        JOURNAL,
-        "/run",
-        str(paths.RUN),
-    )
-    places = {}
-    is_short = False
-    for directory in directories:
-        space = context.probes.space(directory)
-        if space is not None:
-            places[directory] = vars(space)
-            is_short |= space.free_bytes < SHORT * space.size_bytes
+    size_bytes: int
+    free_bytes: int
+    files: int
+    free_files: int
+    is_read_only: bool
+
+
+class AbsentDisk(TypedDict):
+    place: str
+    disk: str
+
+
+class Disks(TypedDict):
+    places: dict[str, FileSystem]  # by each directory that a node writes to
+    biggest: list[list[Any]]  # logs, as path and size in bytes, if one of them is short of space
+    not_mounted: list[AbsentDisk]
+
+
+def _disks(context: Context) -> Disks:
+    places = _places(context)
     biggest = []
-    if is_short:
-        biggest = _biggest_logs(context.probes, engine_root)
+    if any(map(_is_short, places.values())):
+        biggest = _biggest_logs(context.probes, data_root(context))
     return {"places": places, "biggest": biggest, "not_mounted": _not_mounted(context)}
 
 
-def _not_mounted(context: Context) -> list[JsonObject]:
+def _places(context: Context) -> dict[str, FileSystem]:
+    roots = ("/", data_root(context), _containerd_root(context))
+    places = {}
+    for directory in (*roots, str(paths.STATE), JOURNAL, "/run", str(paths.RUN)):
+        space = context.probes.space(directory)
+        if space is not None:
+            places[directory] = cast(FileSystem, vars(space))
+    return places
+
+
+def _is_short(space: FileSystem) -> bool:
+    return space["free_bytes"] < SHORT * space["size_bytes"]
+
+
+def _not_mounted(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
-    places = systemd.places_of_mounts(Path(containerd_root(context)))
+    places = systemd.places_of_mounts(Path(_containerd_root(context)))
     try:
         if not context.is_active(disks.CONTAINERD_UNIT):  # or systemd does not answer
             return []
@@ -109,7 +123,7 @@ def _not_mounted(context: Context) -> list[JsonObject]:
     ]
 
 
-def containerd_root(context: Context) -> str:
+def _containerd_root(context: Context) -> str:
     """Return the directory in which containerd keeps images."""
     config = context.text(disks.CONTAINERD_CONFIG)
     return str(disks.root_of_containerd(config))
@@ -131,7 +145,22 @@ def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
     return [[path, size_bytes] for size_bytes, path in sizes[:3]]
 
 
-def _memory(context: Context) -> JsonObject:
+class Kill(TypedDict):
+    """A program that the kernel has killed for want of memory."""
+
+    at: float  # in s since 1970
+    program: str
+    unit: str  # "" where it was of none
+    is_machine: bool  # False: it reached its container's limit, and the machine had memory left
+
+
+class Memory(TypedDict):
+    total_kib: int
+    available_kib: int
+    killed: list[Kill]  # since boot, oldest first
+
+
+def _memory(context: Context) -> Memory:
     """Return how much memory there is, and which programs were killed for want of it since boot.
 
     The kernel counts its kills. The journal, which takes longer, is only read if there are any.
@@ -140,7 +169,7 @@ def _memory(context: Context) -> JsonObject:
     vmstat = context.text("/proc/vmstat")
     sizes = dict(re.findall(r"^(\w+):\s+(\d+) kB", meminfo, re.M))
     kills = re.search(r"^oom_kill (\d+)", vmstat, re.M)
-    killed: list[JsonObject] = []
+    killed = []
     if kills and kills[1] != "0":
         pattern = "oom-kill:constraint|Killed process"
         log = context.journal("-k", "-g", pattern, lines=40, form="short-unix")
@@ -152,32 +181,36 @@ def _memory(context: Context) -> JsonObject:
     }
 
 
-def _killed(journal: list[str]) -> list[JsonObject]:
-    """Return each kill in the kernel's log, oldest first.
-
-    `at` is in s since 1970. `unit` is "" where the program was of none. `is_machine` is False for a
-    program that reached the limit of its own container, when the machine had memory left.
-    """
-    kills: dict[str, JsonObject] = {}
+def _killed(journal: list[str]) -> list[Kill]:
+    limits = {pid: (kind, cgroup) for kind, cgroup, pid in OOM_LIMIT.findall("\n".join(journal))}
+    kills = []
     for line in journal:
         kill = OOM_KILL.search(line)
-        limit = OOM_LIMIT.search(line)
-        if kill:
-            pid, program = kill.groups()
-            entry = kills.setdefault(pid, {"unit": "", "is_machine": True})
-            entry["at"] = float(line.split()[0])
-            entry["program"] = program
-        elif limit:
-            constraint, cgroup, pid = limit.groups()
-            units = re.findall(r"([^/]+\.service)", cgroup)
-            kills[pid] = {
-                "unit": units[-1] if units else "",
-                "is_machine": constraint != "CONSTRAINT_MEMCG",
-            }
-    return [entry for entry in kills.values() if "at" in entry]
+        if kill is None:
+            continue
+        pid, program = kill.groups()
+        constraint, cgroup = limits.get(pid, ("", ""))
+        units = re.findall(r"([^/]+\.service)", cgroup) or [""]
+        at = float(line.split()[0])
+        is_machine = constraint != "CONSTRAINT_MEMCG"
+        kills.append(Kill(at=at, program=program, unit=units[-1], is_machine=is_machine))
+    return kills
 
 
-def _clock(context: Context) -> JsonObject:
+class ValidFrom(TypedDict):
+    path: str  # of a certificate
+    not_before: float
+
+
+class TimeBounds(TypedDict):
+    """What shows a wrong clock."""
+
+    newest: list[Any]  # when the latest file was written, and its path; [] for none
+    certificates: list[ValidFrom]
+    their_lead_s: float | None  # of the metadata service's clock
+
+
+def _clock(context: Context) -> TimeBounds:
     """Return what shows a wrong clock: the latest file, certificates, and a neighbour's time."""
     probes = context.probes
     written = []
@@ -198,16 +231,14 @@ def _clock(context: Context) -> JsonObject:
     }
 
 
-def _valid_from(probes: Probes, path: str) -> list[JsonObject]:
+def _valid_from(probes: Probes, path: str) -> list[ValidFrom]:
     """Return from when each certificate in a file is valid; none of a file that cannot be read.
 
     The checks of the daemon that needs it report what is wrong with the file.
     """
     try:
         pem = probes.read(path)
-        if not pem:
-            return []
-        certificates = probes.certificates(pem)
+        certificates = probes.certificates(pem) if pem else []
     except HostError:
         return []
     return [{"path": path, "not_before": entry["not_before"]} for entry in certificates]
@@ -225,7 +256,14 @@ def _lead_s(context: Context) -> float | None:
     return round(their_time.timestamp() - own_time, 1)
 
 
-def _identity(context: Context) -> dict[str, str]:
+class MachineNames(TypedDict):
+    machine_id: str
+    product: str
+    instance: str
+    hostname: str  # for the next boot, hostname(5)
+
+
+def _identity(context: Context) -> MachineNames:
     """Return what the machine is called by itself, its firmware and its provider; "" for unknown.
 
     The source `identity` has what the node recorded of the same.
@@ -241,15 +279,21 @@ def _identity(context: Context) -> dict[str, str]:
         "machine_id": text(paths.MACHINE_ID),
         "product": text(paths.PRODUCT_UUID),
         "instance": text(paths.INSTANCE_ID),
-        "hostname": text("/etc/hostname"),  # the name for the next boot, hostname(5)
+        "hostname": text("/etc/hostname"),
     }
 
 
-def _kernel(context: Context) -> JsonObject:
-    """Return what the kernel has of modules and cgroups, and what its command line asks of them.
+class Kernel(TypedDict):
+    release: str
+    is_container: bool
+    is_modular: bool  # one with all built in has nothing to load
+    has_modules: bool  # the directory of this release's
+    modules: dict[str, str]
+    refused: dict[str, list[str]]
+    cgroups: int  # hierarchies that are mounted
 
-    Of the command line only the words on cgroups are kept: others can be secret.
-    """
+
+def _kernel(context: Context) -> Kernel:
     release = context.text("/proc/sys/kernel/osrelease").strip()
     modules_root = "/lib/modules"
     if not context.has(modules_root) and context.has("/usr/lib/modules"):
@@ -257,30 +301,15 @@ def _kernel(context: Context) -> JsonObject:
     modules_directory = f"{modules_root}/{release}"
     module_lines = context.text("/proc/modules").splitlines()
     loaded = {line.split()[0] for line in module_lines}
-
-    controllers_file = kernel.CGROUP / "cgroup.controllers"
-    is_v2 = context.has(controllers_file)
-    controllers = context.text(controllers_file).split()
-    swap_file = kernel.SWAP_V2 if is_v2 else kernel.SWAP_V1
-    mounts = context.text("/proc/mounts")
-    mounted = re.findall(r"^\S+ \S+ cgroup2? ", mounts, re.M)
-    command_line = context.text("/proc/cmdline")
-    wants_memory = True
-    if context.spec is not None:
-        wants_memory = context.spec.kernel.memory_accounting
+    cgroups = re.findall(r"^\S+ \S+ cgroup2? ", context.text("/proc/mounts"), re.M)
     return {
         "release": release,
         "is_container": any(context.has(mark) for mark in kernel.CONTAINER_MARKS),
-        "is_modular": bool(loaded),  # one with all built in has nothing to load
+        "is_modular": bool(loaded),
         "has_modules": context.has(modules_directory),
         "modules": _module_states(context, modules_directory, loaded),
         "refused": _refused_modules(context),
-        "asked": re.findall(r"\b(?:cgroup|swapaccount)\S*", command_line),
-        "cgroups": len(mounted),
-        "cgroup": "v2" if is_v2 else "v1",
-        "has_memory": "memory" in controllers or context.has(kernel.MEMORY_V1),
-        "has_swap": context.has(swap_file),
-        "wants_memory": wants_memory,
+        "cgroups": len(cgroups),
     }
 
 
@@ -322,7 +351,7 @@ def _refused_modules(context: Context) -> dict[str, list[str]]:
 def _settings(context: Context) -> dict[str, int]:
     """Return the kernel's settings, and how full its tables are, as far as this kernel has them."""
     numbers = {}
-    for name, path in SETTINGS.items():
+    for name, path in SYSCTLS.items():
         text = context.text(f"/proc/sys/{path}").strip()
         if text.isdigit():
             numbers[name] = int(text)
@@ -336,11 +365,10 @@ def _settings(context: Context) -> dict[str, int]:
     return numbers
 
 
-SOURCES = (
-    Source("host.disks", _disks),
-    Source("host.memory", _memory),
-    Source("host.clock", _clock),
-    Source("host.identity", _identity),
-    Source("host.kernel", _kernel),
-    Source("host.settings", _settings),
-)
+DISKS = Source("host.disks", _disks)
+MEMORY = Source("host.memory", _memory)
+TIME_BOUNDS = Source("host.clock", _clock)
+MACHINE = Source("host.identity", _identity)
+KERNEL = Source("host.kernel", _kernel)
+SETTINGS = Source("host.settings", _settings)
+SOURCES = (DISKS, MEMORY, TIME_BOUNDS, MACHINE, KERNEL, SETTINGS)

@@ -14,10 +14,11 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TypeVar
+from typing import TypedDict, TypeVar, cast
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_object, twice
+from nodeagent.diagnose.facts.engine import networks_of
 from nodeagent.diagnose.facts.peers import Asker
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api
@@ -48,6 +49,7 @@ PORTS = (
 )
 SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # whom Consul saw last
 GOSSIP_PORTS = (8301, 7946)  # Consul's and the Engines'
+BRIDGE_NAMES = ("docker", "br-")  # how those of Docker's bridges begin
 MOST_PEERS = 12  # machines that are asked
 MOST_RULES = 200  # of a chain: some have thousands of addresses to shut out
 UPSTREAM_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"  # whom systemd-resolved asks itself
@@ -57,15 +59,26 @@ IPV4 = re.compile(r"[\d.]+")  # as against a name, in the spec's `join`
 IPTABLES_TABLES = ("filter", "nat", "mangle")  # of nftables, which iptables-nft keeps there
 
 
-def _cards(context: Context) -> JsonObject:
-    """Interfaces, and the address by which this node is in its cluster.
+class Card(TypedDict):
+    """A network interface."""
 
-    `problem` says why it has none: the spec's `address` means several here, or nothing.
-    """
-    cards = context.probes.interfaces()
-    for name, card in cards.items():
+    addresses: list[str]  # `10.0.0.1/16`
+    mtu: int
+    is_up: bool
+    state: str  # its operstate
+
+
+class Cards(TypedDict):
+    cards: dict[str, Card]
+    address: str  # by which this node is in its cluster
+    problem: str  # why it has none: the spec's `address` means several here, or nothing
+
+
+def _cards(context: Context) -> Cards:
+    cards = {}
+    for name, card in context.probes.interfaces().items():
         state = context.probes.read(f"/sys/class/net/{name}/operstate") or "unknown"
-        card["state"] = state.strip()
+        cards[name] = cast(Card, {**card, "state": state.strip()})
     address, problem = _own_address(context)
     return {"cards": cards, "address": address, "problem": problem}
 
@@ -81,14 +94,27 @@ def _own_address(context: Context) -> tuple[str, str]:
     return address, ""
 
 
-def _routes(context: Context) -> JsonObject:
+class Route(TypedDict):
+    card: str
+    network: str
+    gateway: str
+    metric: int
+    is_refused: bool
+
+
+class Routes(TypedDict):
+    routes: list[Route]
+    overlays: dict[str, str]
+
+
+def _routes(context: Context) -> Routes:
     """The kernel's main table, proc_pid_net(5), and the subnets of overlay networks."""
     lines = context.text("/proc/net/route").splitlines()
     routes = [_route(line) for line in lines[1:]]  # after the heading
     return {"routes": routes, "overlays": _overlays(context)}
 
 
-def _route(line: str) -> JsonObject:
+def _route(line: str) -> Route:
     """Read a line of Iface, Destination, Gateway, Flags, RefCnt, Use, Metric, Mask and others."""
     columns = line.split()
     card, network, gateway, flags = columns[:4]
@@ -112,18 +138,8 @@ def _dotted(word: str) -> str:
 
 def _overlays(context: Context) -> dict[str, str]:
     """Return the names of overlay networks by subnet, as far as the Engine knows them."""
-    if not context.is_active(paths.ENGINE_UNIT):
-        return {}
-    url = f"unix:{paths.ENGINE_SOCKET}:/networks?filters=%7B%22driver%22:%5B%22overlay%22%5D%7D"
-    try:
-        answer = context.probes.get(url, timeout_s=0.3)
-        networks = answer.body
-    except HostError:
-        return {}  # a manager without a leader does not answer
-    if not isinstance(networks, list):
-        return {}
     names = {}
-    for network in networks:
+    for network in networks_of(context, "overlay", timeout_s=0.3) or ():
         address_management = network.get("IPAM") or {}
         for pool in address_management.get("Config") or ():
             subnet = pool.get("Subnet")
@@ -132,14 +148,23 @@ def _overlays(context: Context) -> dict[str, str]:
     return names
 
 
-def _ports(context: Context) -> list[JsonObject]:
+class Listener(TypedDict):
+    protocol: str
+    address: str
+    port: int
+    program: str
+    pid: int  # 0 if that is not known
+    unit: str
+
+
+def _ports(context: Context) -> list[Listener]:
     """Who listens on the ports that this node needs, with the unit that it is in."""
     probes = context.probes
     listeners = []
     for listener in probes.listeners():
         if listener["port"] in PORTS:
             unit = _unit(probes, listener["pid"])
-            listeners.append({**listener, "unit": unit})
+            listeners.append(cast(Listener, {**listener, "unit": unit}))
     return listeners
 
 
@@ -152,7 +177,14 @@ def _unit(probes: Probes, pid: int) -> str:
     return service[1] if service else ""
 
 
-def _firewall(context: Context) -> JsonObject:
+class Firewall(TypedDict):
+    iptables: list[str]
+    nft: list[JsonObject]
+    has_ufw: bool
+    has_firewalld: bool
+
+
+def _firewall(context: Context) -> Firewall:
     """What filters this machine's own traffic, by iptables and by nftables."""
     ufw_settings = context.text("/etc/ufw/ufw.conf")
     return {
@@ -244,12 +276,18 @@ def _nft_chain(nft_object: JsonObject) -> str:
     return str(values)
 
 
-def _peers(context: Context) -> JsonObject:
-    """What the other machines of the cluster answer: servers that the spec names, and members.
+class Peers(TypedDict):
+    """What the other machines of the cluster answer: servers that the spec names, and members."""
 
-    All are asked at once. `asked` has the answers of Consul's and Swarm's ports by address and
-    port, `engines` those of the Engines' gossip.
-    """
+    servers: list[str]
+    asked: dict[str, Answers]  # on Consul's and Swarm's ports, by address
+    engines: dict[str, str]  # on the port of the Engines' gossip
+    failed: list[str]  # members that Consul calls so; they are not asked
+    joins_by_name: bool
+    neighbours: dict[str, bool]
+
+
+def _peers(context: Context) -> Peers:
     own_address, _ = _own_address(context)
     join = context.spec.join if context.spec else ()
     other_servers = [server for server in join if server != own_address]
@@ -347,43 +385,35 @@ def _neighbours(context: Context) -> dict[str, bool]:
     return neighbours
 
 
-def _dns(context: Context) -> JsonObject:
-    """Whom this machine asks for names, whether they answer, and the way to Consul's.
+class Resolver(TypedDict):
+    """Whom this machine asks for names, and whether they answer."""
 
-    `servers` are those of resolv.conf. `answers` has the servers of the owner's, also those behind
-    systemd-resolved, each with `answers` or what came instead. `routed` has the domains that
-    systemd-resolved sends to Consul.
-    """
+    has_file: bool  # resolv.conf
+    is_dangling: bool
+    servers: list[str]  # that it names
+    is_resolved: bool  # programs ask systemd-resolved
+    # The owner's servers, also those behind systemd-resolved: `answers`, or what came instead.
+    answers: dict[str, str]
+
+
+def _dns(context: Context) -> Resolver:
     probes = context.probes
     resolv_conf = probes.read(str(dns.RESOLV_CONF))
-    is_dangling = False
-    if resolv_conf is None:
-        is_dangling = bool(probes.glob(str(dns.RESOLV_CONF)))
     servers = servers_in(resolv_conf)
     is_resolved = asks_resolved(
         has_stub=context.has(dns.STUB),
         resolv_conf=resolv_conf,
         nsswitch=probes.read(str(dns.NSSWITCH)),
     )
-    is_resolved_active = is_resolved and context.is_active(dns.RESOLVED)
     upstreams = servers
     if is_resolved:
         upstreams = servers_in(probes.read(UPSTREAM_RESOLV_CONF))
-    ask = partial(_dns_answer, probes)
-    answers = _side_by_side(ask, _askable(upstreams))
-    has_address = _has_dns_address(probes)
-    routed_domains: list[str] = []
-    if is_resolved_active and has_address:
-        routed_domains = _routed_domains(probes)
     return {
         "has_file": resolv_conf is not None,
-        "is_dangling": is_dangling,
+        "is_dangling": resolv_conf is None and bool(probes.glob(str(dns.RESOLV_CONF))),
         "servers": list(servers),
         "is_resolved": is_resolved,
-        "is_resolved_active": is_resolved_active,
-        "answers": answers,
-        "routed": routed_domains,
-        "has_address": has_address,
+        "answers": _side_by_side(partial(_dns_answer, probes), _askable(upstreams)),
     }
 
 
@@ -401,36 +431,15 @@ def _askable(servers: Iterable[str]) -> list[str]:
 def _dns_answer(probes: Probes, server: str) -> str:
     """Ask a server for the root's: `answers`, whatever it says, or why it did not."""
     answer = twice(probes.ask_dns, server, 53, ".", "NS")
-    if answer in ("timeout", "refused", "unreachable"):
-        return answer
-    if answer.startswith("[Errno"):
+    if answer in ("timeout", "refused", "unreachable") or answer.startswith("[Errno"):
         return answer
     return "answers"
 
 
-def _has_dns_address(probes: Probes) -> bool:
-    """Whether the node's own address for DNS is on its interface."""
-    cards = probes.interfaces()
-    card = cards.get(dns.INTERFACE, {})
-    addresses = card.get("addresses", ())
-    return any(address.startswith(f"{dns.ADDRESS}/") for address in addresses)
-
-
-def _routed_domains(probes: Probes) -> list[str]:
-    """Return the domains that systemd-resolved sends to Consul.
-
-    resolvectl says `Link 7 (nodeagent0): ~consul`.
-    """
-    printed = probes.run("resolvectl", "domain", dns.INTERFACE)
-    _link, _, domains = printed.partition("):")
-    return [domain.removeprefix("~") for domain in domains.split()]
-
-
-SOURCES = (
-    Source("net.cards", _cards),
-    Source("net.routes", _routes),
-    Source("net.ports", _ports),
-    Source("net.firewall", _firewall),
-    Source("net.peers", _peers),
-    Source("net.dns", _dns),
-)
+CARDS = Source("net.cards", _cards)
+ROUTES = Source("net.routes", _routes)
+LISTENERS = Source("net.ports", _ports)
+FIREWALL = Source("net.firewall", _firewall)
+PEERS = Source("net.peers", _peers)
+RESOLVER = Source("net.dns", _dns)
+SOURCES = (CARDS, ROUTES, LISTENERS, FIREWALL, PEERS, RESOLVER)

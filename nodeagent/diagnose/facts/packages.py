@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 from nodeagent.diagnose.facts import Context, Source
-from nodeagent.machine.model import JsonObject
 
 DPKG = "/usr/bin/dpkg"
 # Debian's, Ubuntu's and Docker's packages of what a node runs. Those that are not installed have no
 # list of files, and are left out.
-PACKAGES = (
+NEEDED = (
     "containerd",
     "containerd.io",
     "docker-ce",
@@ -23,18 +24,19 @@ PROGRAMS = ("/bin/", "/sbin/", "/usr/bin/", "/usr/sbin/", "/usr/lib/systemd/", "
 LINKS = {"iptables": "/usr/sbin/iptables"}
 
 
-NOTHING: JsonObject = {"missing": {}, "unfinished": []}
+class Packages(TypedDict):
+    missing: dict[str, list[str]]  # programs and units, by the package that has them
+    unfinished: list[str]  # packages whose installation was interrupted, whatever they are
 
 
-def _packages(context: Context) -> JsonObject:
-    """Return `missing`, programs and units by the package that has them, and `unfinished`.
+NOTHING = Packages(missing={}, unfinished=[])
 
-    The latter are packages whose installation was interrupted, whatever they are.
-    """
+
+def _packages(context: Context) -> Packages:
     if not context.has(DPKG):
         return NOTHING
     missing: dict[str, list[str]] = {}
-    for package in PACKAGES:
+    for package in NEEDED:
         files = context.text(f"/var/lib/dpkg/info/{package}.list").split("\n")
         if files == [""]:
             continue
@@ -50,4 +52,5 @@ def _packages(context: Context) -> JsonObject:
     return {"missing": missing, "unfinished": unfinished}
 
 
-SOURCES = (Source("packages", _packages),)
+PACKAGES = Source("packages", _packages)
+SOURCES = (PACKAGES,)

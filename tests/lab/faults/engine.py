@@ -353,7 +353,7 @@ CLASSIC = (
             "systemctl daemon-reload"
         ),
         "eng.dropin",
-        "is gone",
+        f"write {paths.ENGINE_DROP_IN}",
         script(f"cp /root/drop-in.kept {paths.ENGINE_DROP_IN}; systemctl daemon-reload; {AGAIN}"),
         on="classic",
     ),
@@ -363,7 +363,7 @@ CLASSIC = (
             f"cp -a {paths.ENGINE_ENVIRONMENT} /root/engine.env.kept; : >{paths.ENGINE_ENVIRONMENT}"
         ),
         "eng.clusterstore",
-        "no token",
+        f"write {paths.ENGINE_ENVIRONMENT}",
         script(f"cp -a /root/engine.env.kept {paths.ENGINE_ENVIRONMENT}"),
         on="classic",
     ),

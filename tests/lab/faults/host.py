@@ -46,6 +46,7 @@ HOLD = "cp -p /etc/machine-id /root/machine-id"
 DANGLE = "cp -Pp /etc/resolv.conf /root/resolv.conf; ln -sfn /run/gone/resolv.conf /etc/resolv.conf"
 SERVER = "10.10.99.53"  # nobody is there
 
+
 FAULTS = (
     Fault(
         "disk-full",
@@ -206,7 +207,8 @@ FAULTS = (
         "domain-not-routed",
         sh("resolvectl domain nodeagent0 ''"),
         "host.dns",
-        "not told to ask Consul",
+        "was not told of consul",
+        sh("systemctl restart nodeagent-dns.service"),
     ),
     Fault(
         "mtu-1400",

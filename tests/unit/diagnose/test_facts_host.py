@@ -78,6 +78,10 @@ def read(name: str, probes: FakeProbes) -> Any:
     return source.read(Context(probes))
 
 
+def iptables(lines: list[str]) -> network_facts.Firewall:
+    return {"iptables": lines, "nft": [], "has_ufw": False, "has_firewalld": False}
+
+
 def into(protocol: str, port: int, source: str = "10.10.6.21") -> Packet:
     return Packet(protocol, port, source, "10.10.6.11", "host0")
 
@@ -191,7 +195,6 @@ def test_modules_are_loaded_built_in_there_or_missing() -> None:
             f"{home}/modules.dep": "kernel/net/bridge/br_netfilter.ko.xz: kernel/net/x.ko.xz\n",
             "/etc/modprobe.d/no.conf": "# x\nblacklist br-netfilter\ninstall veth /bin/true\n"
             "install bridge /usr/sbin/x\n",
-            "/proc/cmdline": "root=/dev/vda1 swapaccount=0 key=secret",
             "/proc/mounts": "cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n",
         },
         stats={"/lib/modules": Stat(0o755, 0, 0, 0.0, True), home: Stat(0o755, 0, 0, 0.0, True)},
@@ -202,11 +205,7 @@ def test_modules_are_loaded_built_in_there_or_missing() -> None:
         **{"br_netfilter": "there", "veth": "missing"},
     }
     assert sorted(found["refused"]) == ["br_netfilter", "veth"]
-    assert (found["asked"], found["cgroups"], found["is_container"]) == (
-        ["swapaccount=0"],
-        1,
-        False,
-    )
+    assert (found["cgroups"], found["is_container"]) == (1, False)
 
 
 def test_what_the_kernel_lacks_is_left_out() -> None:
@@ -389,10 +388,10 @@ def test_firewalld_lets_the_cluster_in_by_its_zone_alone(source: str, is_dropped
     ],
 )
 def test_a_rule_that_is_not_understood_drops_nothing(rule: str, is_dropped: bool) -> None:
-    found = {"iptables": [":INPUT ACCEPT [0:0]", *rule.splitlines()], "nft": []}
+    found = iptables([":INPUT ACCEPT [0:0]", *rule.splitlines()])
     assert bool(dropped(parsed(found), into("tcp", 8301))) is is_dropped
 
 
 def test_nothing_leads_out_of_a_circle_of_chains() -> None:
     lines = [":INPUT ACCEPT [0:0]", "-A INPUT -j X", "-A X -j X", "-A X -j DROP"]
-    assert dropped(parsed({"iptables": lines, "nft": []}), into("tcp", 8301))
+    assert dropped(parsed(iptables(lines)), into("tcp", 8301))

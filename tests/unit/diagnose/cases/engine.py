@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from nodeagent import paths
 from nodeagent.diagnose.facts.engine_config import decoded
 from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.host import at, paused_at
+from tests.unit.diagnose.cases.units import failed
 
 REFUSES = "unable to configure the Docker daemon with file /etc/docker/daemon.json: "
 NO_SUCH = f"{REFUSES}the following directives don't match any configuration option: "
@@ -66,20 +69,30 @@ def flags(**values: str) -> Callable[[Any], Any]:
     return lambda facts: {**facts, "flags": {**facts["flags"], **more}}
 
 
+CANDIDATE = paused_at("engine", "due", f"write {paths.OPTIONS_CANDIDATE}")
+
+
+def without_docker0(facts: dict[str, Any]) -> dict[str, Any]:
+    cards = {name: card for name, card in facts["cards"].items() if name != "docker0"}
+    return {**facts, "cards": cards}
+
+
 PARSING = (
     parse("trailing-comma", '{\n "debug": true,\n}\n', "trailing comma (line 2, column 15)"),
     parse("comma-in-list", '{"dns": ["1.1.1.1", ]}', "trailing comma (line 1, column 19)"),
     parse("html", "<!DOCTYPE html>\n<html>", "holds HTML"),
-    parse("comment", '{\n // mine\n "debug": true}', "comment"),
-    parse("single-quotes", "{'debug': true}", "quotes other than"),
-    parse("missing-comma", '{"debug": true\n "ipv6": true}', "misses a comma"),
-    parse("cut-off", '{"debug": true, "dns": ["1.1.1.1"', "ends without its closing bracket"),
-    parse("open-string", '{"debug": "true', "closing quote"),
-    parse("line-break", '{"bip": "10.0.0\n"}', "line break"),
+    parse("comment", '{\n // mine\n "debug": true}', "at '/' (line 2, column 2)"),
+    parse("single-quotes", "{'debug': true}", 'in double quotes at "\'" (line 1, column 2)'),
+    parse(
+        "missing-comma", '{"debug": true\n "ipv6": true}', "Expecting ',' delimiter at '\"' (line 2"
+    ),
+    parse("cut-off", '{"debug": true, "dns": ["1.1.1.1"', "at its end"),
+    parse("open-string", '{"debug": "true', "Unterminated string"),
+    parse("line-break", '{"bip": "10.0.0\n"}', "control character at '\\n'"),
     parse("nan", '{"mtu": NaN}', "NaN"),
     parse("utf-16", "\ufffd\ufffd{\0}\0", "UTF-8"),
     parse("list", '["debug"]', "no JSON object"),
-    parse("extra", '{"debug": true} x', "closing bracket"),
+    parse("extra", '{"debug": true} x', "Extra data at 'x'"),
     parse("empty", "", "is empty", "classic"),
     parse("mark", '\ufeff{"debug": true}', "byte-order mark", "classic"),
     Case(
@@ -106,7 +119,12 @@ CONFIG = (
     Case("dns-text", "eng.cfg.type", "a list", {**DEAD, "engine.file": fresh(dns="1.1.1.1")}),
     Case("mtu-text", "eng.cfg.type", "a whole number", {**DEAD, "engine.file": fresh(mtu="1500")}),
     Case("bool-text", "eng.cfg.type", "true or false", {**DEAD, "engine.file": fresh(debug="yes")}),
-    Case("labels", "eng.cfg.type", "entry of labels", {**DEAD, "engine.file": fresh(labels=[1])}),
+    Case(
+        "labels",
+        "eng.cfg.type",
+        "labels has 1, which needs quotes",
+        {**DEAD, "engine.file": fresh(labels=[1])},
+    ),
     Case(
         "misspelt",
         "eng.cfg.unknown",
@@ -300,40 +318,31 @@ CONFIG = (
         "ours-removed",
         "eng.cfg.agent",
         "dns is gone",
-        {"engine.file": lambda facts: {**facts, "options": {"log-driver": "json-file"}}},
+        {**CANDIDATE, "engine.file": plus(options={"log-driver": "json-file"})},
     ),
     Case(
-        "ours-changed",
+        "file-gone",
         "eng.cfg.agent",
-        'log-opts max-size is now "1g"',
-        {
-            "engine.file": lambda facts: options(
-                log_opts={**facts["options"]["log-opts"], "max-size": "1g"}
-            )(facts)
-        },
+        "is not there",
+        {**CANDIDATE, "engine.file": {"state": "absent"}},
     ),
-    Case("file-gone", "eng.cfg.agent", "is not there", {"engine.file": {"state": "absent"}}),
     Case(
-        "tls-removed",
+        "classic-removed",
         "eng.cfg.agent",
-        "tlsverify is now false",
-        {"engine.file": options(tlsverify=False)},
+        "cluster-advertise is gone",
+        {**CANDIDATE, "engine.file": plus(options={})},
         "classic",
-    ),
-    Case(
-        "record",
-        "eng.cfg.agent",
-        "engine-options.json cannot be read",
-        {"engine.record": {"problem": "Expecting value", "options": {}}},
     ),
     Case(
         "refused",
         "eng.cfg.agent",
-        "did not run with the spec's options: invalid bip",
-        {
-            "engine.record": plus(refused="invalid bip"),
-            "status": {"steps": {"engine": {"state": "blocked"}}},
-        },
+        "with those of /etc/nodeagent/node.yaml: invalid bip",
+        paused_at(
+            "engine",
+            "blocked",
+            "the Engine is back on its last good options, because it does not run with those of "
+            f"{paths.SPEC}: invalid bip",
+        ),
     ),
     Case("unread", "eng.cfg.drift", "has not read it since", {"engine.file": fresh(mtu=1400)}),
     Case(
@@ -388,7 +397,6 @@ RUNNING = (
     Case(
         "not-mounted", "eng.dataroot", "is not mounted", {"engine.root": plus(not_mounted="/data")}
     ),
-    Case("read-only", "eng.dataroot", "read-only", {"engine.root": plus(is_read_only=True)}),
     Case("owner", "eng.dataroot", "belongs to user 1000", {"engine.root": plus(uid=1000)}),
     Case(
         "moved",
@@ -417,10 +425,6 @@ RUNNING = (
         "/run/containerd/containerd.sock is gone",
         {"engine.unit": plus(has_containerd=False)},
     ),
-    Case("gone", "eng.dropin", "is gone", {"engine.port": plus(drop_in="absent")}, "classic"),
-    Case(
-        "edited", "eng.dropin", "as nodeagent", {"engine.port": plus(drop_in="changed")}, "classic"
-    ),
     Case("unread", "eng.dropin", "not read", {"engine.unit": plus(drop_ins=[])}, "classic"),
     Case(
         "overridden",
@@ -436,14 +440,6 @@ RUNNING = (
         "classic",
     ),
     Case(
-        "no-fd",
-        "eng.dropin",
-        "no -H fd://",
-        {"engine.unit": flags(hosts="unix:///run/docker.sock")},
-        "classic",
-    ),
-    Case("no-hosts", "eng.dropin", "no -H fd://", {"engine.unit": plus(flags={})}, "classic"),
-    Case(
         "expired",
         "eng.port",
         "the Engine's certificate expired",
@@ -451,22 +447,6 @@ RUNNING = (
             "engine.port": lambda port: {
                 **port,
                 "certificate": {**port["certificate"], "not_after": 1.6e9},
-            }
-        },
-        "classic",
-    ),
-    Case(
-        "no-certificate", "eng.port", "not there", {"engine.port": plus(certificate={})}, "classic"
-    ),
-    Case("closed", "eng.port", "nothing listens", {"net.ports": []}, "classic"),
-    Case(
-        "other-name",
-        "eng.port",
-        "names 10.10.6.99",
-        {
-            "engine.port": lambda port: {
-                **port,
-                "certificate": {**port["certificate"], "names": ["10.10.6.99"]},
             }
         },
         "classic",
@@ -496,13 +476,6 @@ RUNNING = (
         {"engine.socket": plus(by="Libpod/4.3.1")},
     ),
     Case(
-        "no-token",
-        "eng.clusterstore",
-        "no token",
-        {"engine.port": plus(has_token=False)},
-        "classic",
-    ),
-    Case(
         "old-token",
         "eng.clusterstore",
         "another token",
@@ -520,10 +493,11 @@ RUNNING = (
     ),
     Case(
         "containerd-has-no-such-driver",
-        "eng.storage",
-        "storage-driver is overlay2, which containerd",
+        "eng.cfg.value",
+        'exits because of storage-driver "overlay2"',
         {
             **DEAD,
+            "engine.file": options(storage_driver="overlay2"),
             "engine.log": words(
                 'failed to start daemon: configured driver "overlay2" not available: unavailable'
             ),
@@ -531,19 +505,20 @@ RUNNING = (
     ),
     Case(
         "driver-fails",
-        "eng.storage",
-        "storage driver does not start",
+        "unit.docker",
+        "error initializing graphdriver: driver not supported",
         {
             **DEAD,
-            "engine.log": words(
-                "failed to start daemon: error initializing graphdriver: driver not supported"
+            **failed(
+                paths.ENGINE_UNIT,
+                "failed to start daemon: error initializing graphdriver: driver not supported",
             ),
         },
     ),
     Case(
         "chains-gone",
         "eng.iptables",
-        "DOCKER in filter",
+        "chains are gone (filter DOCKER, ",
         {"engine.firewall": plus(chains=[], jumps=[], masqueraded=[])},
     ),
     Case(
@@ -566,22 +541,12 @@ RUNNING = (
         {"engine.firewall": plus(jumps=["filter FORWARD DOCKER-USER"])},
     ),
     Case("no-nat", "eng.iptables", "masquerades", {"engine.firewall": plus(masqueraded=[])}),
-    Case(
-        "docker0", "eng.bridge", "docker0 of network bridge", {"engine.bridges": plus(bridges={})}
-    ),
+    Case("docker0", "eng.bridge", "docker0 of network bridge", {"net.cards": without_docker0}),
     Case(
         "no-address",
         "eng.bridge",
         "lost its address",
-        {
-            "engine.bridges": lambda facts: {
-                **facts,
-                "bridges": {
-                    **facts["bridges"],
-                    "docker0": {"addresses": [], "mtu": 1500, "is_up": False},
-                },
-            }
-        },
+        {"net.cards": at("cards", "docker0", addresses=[])},
     ),
     Case("loopback", "eng.dns", "the container itself", {"engine.dns": {"127.0.0.1": "loopback"}}),
     Case(

@@ -8,7 +8,7 @@ from typing import Any
 
 from nodeagent.diagnose.facts.databases import CONSUL
 from tests.unit.diagnose.cases import NOW, Case
-from tests.unit.diagnose.cases.units import FAILED, unit, with_
+from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
 
 Change = Callable[[Any], Any]
 MISSING = {"is_container": False, "is_modular": True, "has_modules": True, "refused": {}}
@@ -26,6 +26,11 @@ def at(*keys: str, **values: Any) -> Change:
         return changed
 
     return change
+
+
+def paused_at(name: str, state: str, sentence: str) -> dict[str, Any]:
+    """What a step says of a node whose agent is paused."""
+    return {"steps": [step(name, state, sentence)], "agent": with_(is_paused=True)}
 
 
 def told_mtu(mtu_below: int) -> dict[str, Any]:
@@ -256,13 +261,25 @@ CASES = (
     Case(
         "memory",
         "host.cgroup",
-        "does not account for memory",
+        "memory accounting is off",
         {
             "clock": with_(is_synced=True),
-            "host.kernel": modules(has_memory=False, asked=["cgroup_disable=memory"]),
+            "host.kernel": modules(),
+            "steps": [
+                step("kernel", "done", "memory accounting is off (cgroup v2) until the next reboot")
+            ],
         },
     ),
-    Case("swap", "host.cgroup", "account for swap", {"host.kernel": with_(has_swap=False)}),
+    Case(
+        "swap",
+        "host.cgroup",
+        "swap accounting is off",
+        {
+            "steps": [
+                step("kernel", "done", "swap accounting is off (cgroup v1) and cannot be turned on")
+            ]
+        },
+    ),
     Case("forward", "host.sysctl", "ip_forward is 0", {"host.settings": with_(ip_forward=0)}),
     Case(
         "conntrack",
@@ -507,13 +524,27 @@ CASES = (
         "makes every lookup slow",
         {"net.dns": with_(answers={**DEAD, "10.10.0.2": "answers"})},
     ),
-    Case("home", "host.dns", "is on no interface", {"net.dns": with_(has_address=False)}),
-    Case("not-routed", "host.dns", "not told to ask Consul", {"net.dns": with_(routed=[])}),
+    Case(
+        "home",
+        "host.dns",
+        "169.254.53.53 is gone",
+        paused_at("dns", "due", "restart nodeagent-dns.service: 169.254.53.53 is gone"),
+    ),
+    Case(
+        "not-routed",
+        "host.dns",
+        "was not told of consul",
+        paused_at(
+            "dns",
+            "due",
+            "restart nodeagent-dns.service: systemd-resolved.service was not told of consul",
+        ),
+    ),
     Case(
         "order",
         "host.dns",
-        "names 10.10.0.1 before",
-        {"net.dns": with_(is_resolved=False, servers=["10.10.0.1", "169.254.53.53"])},
+        "write /etc/resolv.conf",
+        paused_at("dns", "due", "write /etc/resolv.conf"),
     ),
     Case(
         "database-cut-off",
