@@ -21,12 +21,14 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.diagnose.checks.engine_questions import running_info
 from nodeagent.diagnose.facts.host import (
+    DELETED,
     DISKS,
     KERNEL,
     MACHINE,
     MEMORY,
     SETTINGS,
     TIME_BOUNDS,
+    DeletedFile,
     FileSystem,
     Kill,
     Memory,
@@ -120,6 +122,16 @@ def _space(facts: Facts) -> Iterator[Finding]:
         report = unwritable if is_full else warning
         state = "is full" if is_full else "is nearly full"
         evidence = f"df {directory}: {100 * free / size:.1f} % free"
+        deleted = _deleted_file(facts, size)
+        if deleted is not None:
+            holder = f"{deleted['program']} (pid {deleted['pid']})"
+            held = f"{holder} holds a deleted file of {_size(deleted['size_bytes'])} open"
+            yield report(
+                cause=f"the disk of {directory} {state}: {held}",
+                evidence=(f"{deleted['descriptor']}: {deleted['path']} (deleted)", evidence),
+                fix=(_release(deleted),),
+            )
+            continue
         biggest_logs = facts[DISKS]["biggest"]
         logs = [f"{path}: {_size(size_bytes)}" for path, size_bytes in biggest_logs]
         yield report(
@@ -127,6 +139,23 @@ def _space(facts: Facts) -> Iterator[Finding]:
             evidence=(evidence, *logs),
             fix=(f"du -xh -d2 {directory} | sort -h | tail", VACUUM, "docker image prune"),
         )
+
+
+def _deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
+    """Return the biggest deleted file on the disk of this size, if it alone keeps the disk full."""
+    much_bytes = min(disk_bytes / 20, GIB / 2)
+    files = [file for file in facts.known(DELETED) or () if file["disk_bytes"] == disk_bytes]
+    big_files = [file for file in files if file["size_bytes"] >= much_bytes]
+    return max(big_files, key=lambda file: (file["size_bytes"], file["is_log"]), default=None)
+
+
+def _release(file: DeletedFile) -> str:
+    """Return the command that frees a deleted log; another file's process may still need it."""
+    if not file["is_log"]:
+        return f"ps -fp {int(file['pid'])}  # the space is free when this process ends"
+    # By the time this is typed, the descriptor may be another file's.
+    same_file = f"{shlex.quote(file['descriptor'])} -maxdepth 0 -links 0 -inum {int(file['inode'])}"
+    return f"find -L {same_file} -exec truncate -s 0 {{}} +"
 
 
 def _mounted(facts: Facts) -> Iterator[Finding]:

@@ -10,7 +10,9 @@ whole source is unknown then.
 
 from __future__ import annotations
 
+import contextlib
 import email.utils
+import os
 import re
 from pathlib import Path
 from typing import Any, TypedDict, cast
@@ -25,6 +27,8 @@ from nodeagent.steps import disks, kernel
 
 JOURNAL = "/var/log/journal"
 SHORT = 0.1  # the share of free space below which what takes it is looked for
+MOST_DESCRIPTORS = 20_000  # of open files that are looked at
+MOST_DELETED = 5
 MOST_FILES = 500  # that are looked at in each directory of logs
 # Files that daemons of a node write to all the time: the latest shows how late it is at least.
 WRITTEN = (
@@ -143,6 +147,59 @@ def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
             sizes.append((file.size_bytes, path))
     sizes.sort(reverse=True)
     return [[path, size_bytes] for size_bytes, path in sizes[:3]]
+
+
+class DeletedFile(TypedDict):
+    """A file without a name, which takes its space for as long as a process has it open."""
+
+    path: str  # that it had
+    size_bytes: int
+    disk_bytes: int  # the size of its file system, by which that is known
+    inode: int
+    pid: int
+    program: str
+    descriptor: str  # /proc/PID/fd/NUMBER
+    is_log: bool  # the process writes to it, and cannot read it
+
+
+def _deleted(context: Context) -> list[DeletedFile]:
+    """Return the biggest deleted files that are still open, if a disk is short of space."""
+    if not any(map(_is_short, _places(context).values())):
+        return []
+    sizes = []
+    for descriptor in context.probes.glob("/proc/[0-9]*/fd/*")[:MOST_DESCRIPTORS]:
+        with contextlib.suppress(HostError, PermissionError):  # not ours to see
+            file = context.probes.stat(descriptor)
+            if file and file.link.endswith(" (deleted)") and not file.link.startswith("/memfd:"):
+                sizes.append((file.size_bytes, descriptor, file.link.removesuffix(" (deleted)")))
+    sizes.sort(reverse=True)
+    files = [
+        _deleted_file(context, descriptor, path) for _, descriptor, path in sizes[:MOST_DELETED]
+    ]
+    return [file for file in files if file is not None]
+
+
+def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile | None:
+    """Return None for a file that has another name, or was closed meanwhile."""
+    pid = int(descriptor.split("/")[2])
+    space = context.probes.space(descriptor)
+    flags = re.search(r"^flags:\s+(\d+)", context.text(descriptor.replace("fd", "fdinfo")), re.M)
+    if space is None or flags is None:
+        return None
+    output = context.probes.run("stat", "-L", "-c", "%h %i %b %B", descriptor)
+    names, inode, blocks, block_bytes = map(int, output.split())
+    if names:
+        return None
+    return {
+        "path": path,
+        "size_bytes": blocks * block_bytes,  # without its holes
+        "disk_bytes": space.size_bytes,
+        "inode": inode,
+        "pid": pid,
+        "program": context.text(f"/proc/{pid}/comm").strip(),
+        "descriptor": descriptor,
+        "is_log": int(flags[1], 8) & os.O_ACCMODE == os.O_WRONLY,
+    }
 
 
 class Kill(TypedDict):
@@ -366,9 +423,10 @@ def _settings(context: Context) -> dict[str, int]:
 
 
 DISKS = Source("host.disks", _disks)
+DELETED = Source("host.deleted", _deleted)
 MEMORY = Source("host.memory", _memory)
 TIME_BOUNDS = Source("host.clock", _clock)
 MACHINE = Source("host.identity", _identity)
 KERNEL = Source("host.kernel", _kernel)
 SETTINGS = Source("host.settings", _settings)
-SOURCES = (DISKS, MEMORY, TIME_BOUNDS, MACHINE, KERNEL, SETTINGS)
+SOURCES = (DISKS, DELETED, MEMORY, TIME_BOUNDS, MACHINE, KERNEL, SETTINGS)

@@ -5,7 +5,7 @@ A file that a script changes is first copied to /root, and copied back by the on
 
 from __future__ import annotations
 
-from tests.lab.faults import Act, Fault
+from tests.lab.faults import Act, Fault, follow_advice
 from tests.lab.lab import Machine
 
 CARD = "host0"  # the machine's network interface
@@ -47,6 +47,23 @@ DANGLE = "cp -Pp /etc/resolv.conf /root/resolv.conf; ln -sfn /run/gone/resolv.co
 SERVER = "10.10.99.53"  # nobody is there
 
 
+def delete_open_log(machine: Machine) -> None:
+    """Fill /run with a log that is deleted while its program has it open."""
+    machine.sh(
+        "systemd-run -q --unit=writer -p Type=exec -p StandardOutput=append:/run/ballast sleep 999"
+    )
+    machine.sh(f"{FILL}; rm /run/ballast")
+
+
+def free_open_log(machine: Machine) -> None:
+    """The advice frees the space, and the program runs on."""
+    try:
+        follow_advice(machine, "host.disk.space")
+        machine.sh("head -c 4m /dev/zero > /run/ballast && systemctl is-active writer")
+    finally:
+        machine.sh("rm -f /run/ballast; mount -o remount,size=20% /run; systemctl stop writer")
+
+
 FAULTS = (
     Fault(
         "disk-full",
@@ -55,6 +72,13 @@ FAULTS = (
         "the disk of /run is full",
         sh("rm -f /run/ballast; mount -o remount,size=20% /run"),
         naive=("unit.docker", "consul.http"),
+    ),
+    Fault(
+        "disk-full-of-a-deleted-log",
+        delete_open_log,
+        "host.disk.space",
+        "holds a deleted file",
+        free_open_log,
     ),
     Fault(
         "inodes-used-up",

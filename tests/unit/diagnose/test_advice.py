@@ -47,6 +47,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"cp -a --backup=numbered ", "keeps each copy"),
     (r"mv -nT \S+ \S+\.\d+$", "keeps it, under a name that is taken when typed again"),
     (r"(on each of them: rm|mv) \S+/node-token.json", "a worker asks for another one"),
+    (r"find -L /proc/\S+ .*-links 0 -inum \d+ -exec truncate ", "only a log that has no name"),
     (r"rmdir ", "removes nothing that holds anything"),
     (r"python3 -c import json;", "takes out one option, which is gone the second time"),
     (r"echo \{\} >|echo nameserver ", "writes into a file that is empty, or adds a line"),

@@ -33,6 +33,22 @@ def paused_at(name: str, state: str, sentence: str) -> dict[str, Any]:
     return {"steps": [step(name, state, sentence)], "agent": with_(is_paused=True)}
 
 
+def deleted(**values: Any) -> dict[str, Any]:
+    """The Engine's disk is full, with a container's log that was deleted."""
+    file = {
+        "path": "/var/lib/docker/containers/a1/a1-json.log",
+        "size_bytes": 3 << 30,
+        "disk_bytes": 9 << 30,
+        "inode": 12,
+        "pid": 707,
+        "program": "dockerd",
+        "descriptor": "/proc/707/fd/31",
+        "is_log": True,
+    }
+    full = disk("/var/lib/docker", size_bytes=9 << 30, free_bytes=0)
+    return {**full, "host.deleted": [{**file, **values}]}
+
+
 def told_mtu(mtu_below: int) -> dict[str, Any]:
     """The Engine's option with which its overlay networks suit a network of this MTU."""
     return {"default-network-opts": {"overlay": {"com.docker.network.driver.mtu": str(mtu_below)}}}
@@ -159,6 +175,15 @@ CASES = (
             "units.logs": {"docker.service": ["no space left on device"]},
         },
     ),
+    Case(
+        "deleted-log",
+        "host.disk.space",
+        "dockerd (pid 707) holds a deleted file of 3.0 GiB open",
+        deleted(),
+    ),
+    Case("deleted-data", "host.disk.space", "holds a deleted file", deleted(is_log=False)),
+    Case("deleted-elsewhere", "host.disk.space", "is full: 0 B of", deleted(disk_bytes=5 << 30)),
+    Case("deleted-and-small", "host.disk.space", "is full: 0 B of", deleted(size_bytes=4096)),
     Case("none", "host.disk.inodes", "0 of 16777216", disk("/var/lib/docker", free_files=0)),
     Case(
         "engine",
