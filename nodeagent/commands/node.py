@@ -115,6 +115,7 @@ def look_at_steps(tell: Tell) -> None:
             "state": result.state,
             "sentence": result.sentence,
             "fix": result.fix,
+            "notice": result.notice,
         }
         tell(row)
 

@@ -6,12 +6,15 @@ Checks use it, and so does judge.py: what the agent has yet to do, nobody has do
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterator
 from functools import partial
 
 from nodeagent import paths
-from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, Patterns, note, warning
-from nodeagent.machine.model import JsonObject
+from nodeagent.diagnose.facts.run import STATUS, UNITS
+from nodeagent.diagnose.facts.steps import STEPS, StepRow
+from nodeagent.diagnose.facts.units import AGENT
+from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, Patterns, note
 
 # Where the fault is that a step reports. Of two findings in one layer, that of a check comes first.
 STEP_LAYERS = {
@@ -33,21 +36,27 @@ STEP_LAYERS = {
     "services": "swarm",
     "members": "swarm",
 }
-MAX_SENTENCE = 135  # characters of a step's sentence in a cause; the evidence has all of it
+MAX_CAUSE = 160  # characters; the evidence has all of a step's sentence
 _TO_COME = ("changing", "due", "held")  # states of a step that has something to do, and will
 
 
-def all_steps(facts: Facts) -> list[JsonObject]:
+def all_steps(facts: Facts) -> list[StepRow]:
     """Return the steps as they are now; where they could not be asked, as the agent said last."""
-    steps: list[JsonObject] | None = facts.get("steps")
-    if steps is not None:
-        return steps
-    status = facts.maybe("status")
-    last_steps = status.get("steps") or {}
-    return [{"name": name, "fix": "", **step} for name, step in last_steps.items()]
+    steps = facts.known(STEPS)
+    return _steps_of_status(facts) if steps is None else steps
 
 
-def find_step(facts: Facts, name: str) -> JsonObject:
+def _steps_of_status(facts: Facts) -> list[StepRow]:
+    status = facts.known(STATUS) or {}
+    steps = []
+    for name, step in (status.get("steps") or {}).items():
+        sentence = step.get("sentence", "")
+        fix = step.get("fix", "")
+        steps.append(StepRow(name=name, state=step["state"], sentence=sentence, fix=fix))
+    return steps
+
+
+def find_step(facts: Facts, name: str) -> StepRow:
     """Return how a step stands: its `state` and its `sentence`; {} if it has not been asked."""
     for each in all_steps(facts):
         if each["name"] == name:
@@ -73,36 +82,55 @@ def by_step(
 def step_findings(
     facts: Facts, name: str, matching: str = "", explains: Patterns = ()
 ) -> Iterator[Finding]:
-    """Yield what a step is blocked by or has to change, if its sentence has the regex `matching`.
-
-    What it waits for, and what fails, often passes: ag.status reports that once it has lasted.
-    """
+    """Yield the `step_finding`, or a note that the step could not be asked."""
     step = find_step(facts, name)
     if step.get("state") == "held":
         yield note(cause=f"not checked: the step {name} comes {step['sentence']}")
-    elif step and re.search(matching, step["sentence"]):
-        yield from _trouble_of_step(facts, step, ("ag.status", *explains))
+    finding = step_finding(facts, name, matching, explains)
+    if finding:
+        yield finding
 
 
-def _trouble_of_step(facts: Facts, step: JsonObject, explains: Patterns) -> Iterator[Finding]:
-    """A change that is due counts where no agent is going to make it."""
-    name = step["name"]
-    sentence = step["sentence"][:MAX_SENTENCE]
+def step_finding(
+    facts: Facts, name: str, matching: str, explains: Patterns = (), *, is_broken: bool = False
+) -> Finding | None:
+    """Return what a step is blocked by or has to change, if its sentence has the regex `matching`.
+
+    A change counts where no agent is going to make it: as a warning, unless something `is_broken`
+    without it. What a step waits for, and what fails, often passes: that is left to ag.status.
+    """
+    step = find_step(facts, name)
+    if step.get("state") not in ("blocked", "due") or not re.search(matching, step["sentence"]):
+        return None
     evidence = (f"nodeagent plan: {name}: {step['sentence']}",)
     if step["state"] == "blocked":
-        fix = (step["fix"],) if step["fix"] else ()
-        lasts = _is_at_work(facts)  # before the agent's start, it may only lack the network
-        yield Finding(cause=sentence, evidence=evidence, fix=fix, explains=explains, lasts=lasts)
-    elif step["state"] == "due":
-        is_paused = facts.maybe("agent").get("is_paused")
-        yield warning(
-            cause=f"the agent has yet to {sentence}",
+        return Finding(
+            cause=textwrap.shorten(step["sentence"], MAX_CAUSE, placeholder="…"),
             evidence=evidence,
-            fix=("nodeagent resume" if is_paused else f"systemctl restart {paths.AGENT_UNIT}",),
-            explains=explains,
-            may_pass=_is_at_work(facts),
-            layer=STEP_LAYERS.get(name, "") if is_paused else "",
+            fix=(step["fix"],) if step["fix"] else (),
+            explains=("ag.status", *explains),
+            lasts=_is_at_work(facts),  # before the agent's start, it may only lack the network
         )
+    cause = f"the agent has yet to {step['sentence']}"
+    return Finding(
+        cause=textwrap.shorten(cause, MAX_CAUSE, placeholder="…"),
+        evidence=evidence,
+        fix=(wake_agent(facts),),
+        severity="fail" if is_broken else "warn",
+        explains=("ag.status", *explains),
+        may_pass=_is_at_work(facts),
+        layer=STEP_LAYERS.get(name, "") if is_paused(facts) else "",
+    )
+
+
+def wake_agent(facts: Facts) -> str:
+    """Return what has the agent make another round now, and put right what it has written."""
+    return "nodeagent resume" if is_paused(facts) else f"systemctl restart {paths.AGENT_UNIT}"
+
+
+def is_paused(facts: Facts) -> bool:
+    agent = facts.known(AGENT) or {}
+    return agent.get("is_paused", False)
 
 
 def is_blocked(facts: Facts) -> bool:
@@ -123,16 +151,10 @@ def is_yet_to_come(facts: Facts, name: str) -> bool:
 
 def layers_to_come(facts: Facts) -> tuple[str, ...]:
     """Return the layers in which the agent has yet to do something, and those that need them."""
-    to_come = []
-    if not all_steps(facts):
-        to_come.append("unit")  # the agent has not begun
-    for step in all_steps(facts):
-        if step["state"] in _TO_COME and step["name"] in STEP_LAYERS:
-            to_come.append(STEP_LAYERS[step["name"]])
-    if not to_come:
-        return ()
-    first = min(map(LAYERS.index, to_come))
-    return LAYERS[first:]
+    steps = all_steps(facts)
+    if not steps:  # the agent has not begun
+        return LAYERS[LAYERS.index("unit") :]
+    return _layers_from({step["name"] for step in steps if step["state"] in _TO_COME})
 
 
 def layers_to_mend(facts: Facts) -> tuple[str, ...]:
@@ -143,16 +165,15 @@ def layers_to_mend(facts: Facts) -> tuple[str, ...]:
     """
     if not _is_at_work(facts):
         return ()
-    seen = facts.maybe("status").get("steps") or {}
-    layers = []
-    for step in all_steps(facts):
-        was_done = seen.get(step["name"], {}).get("state") == "done"
-        if step["state"] == "due" and was_done and step["name"] in STEP_LAYERS:
-            layers.append(STEP_LAYERS[step["name"]])
-    if not layers:
-        return ()
-    first = min(map(LAYERS.index, layers))
-    return LAYERS[first:]
+    was_done = {step["name"] for step in _steps_of_status(facts) if step["state"] == "done"}
+    is_due = {step["name"] for step in all_steps(facts) if step["state"] == "due"}
+    return _layers_from(was_done & is_due)
+
+
+def _layers_from(steps: set[str]) -> tuple[str, ...]:
+    """Return the first layer that one of these steps is in, and all behind it."""
+    places = [LAYERS.index(STEP_LAYERS[name]) for name in steps if name in STEP_LAYERS]
+    return LAYERS[min(places) :] if places else ()
 
 
 def due_sentence(facts: Facts) -> str:
@@ -166,5 +187,6 @@ def due_sentence(facts: Facts) -> str:
 
 
 def _is_at_work(facts: Facts) -> bool:
-    agent = facts.maybe("units").get(paths.AGENT_UNIT) or {}
-    return agent.get("ActiveState") == "active" and not facts.maybe("agent").get("is_paused")
+    units = facts.known(UNITS) or {}
+    agent = units.get(paths.AGENT_UNIT, {})
+    return agent.get("ActiveState") == "active" and not is_paused(facts)

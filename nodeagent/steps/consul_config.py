@@ -5,7 +5,7 @@ that is not worth a restart of a running Consul. Keys, tokens and recursors stan
 own beside it, which Consul reads again on a reload.
 
 One text has to suit every Consul since 1.8, and a Consul refuses to start over a key that it does
-not know. Who adds a key here adds it to WRITTEN_KEYS, or `diagnose` takes it for somebody else's.
+not know.
 """
 
 from __future__ import annotations
@@ -39,45 +39,6 @@ CLOUD_INTERVAL = "15s"
 _ALLOWS_COLONS = "disable_http_unprintable_char_filter"
 # What a Consul reads when its cluster begins, and never again.
 _FOR_THE_BEGINNING = ("bootstrap_expect", "autopilot")
-
-# Every key that `render` writes on some node. Of `ports` and `addresses` the keys inside count,
-# too, for each of them can move a port.
-WRITTEN_KEYS = frozenset(
-    {
-        "datacenter",
-        "domain",
-        "node_name",
-        "server",
-        "data_dir",
-        "disable_update_check",
-        "performance",
-        "bind_addr",
-        "advertise_addr",
-        "client_addr",
-        "addresses",
-        "addresses.dns",
-        "ports",
-        "ports.dns",
-        "ports.serf_wan",
-        "dns_config",
-        "retry_join",
-        "retry_interval",
-        "leave_on_terminate",
-        "skip_leave_on_interrupt",
-        *_FOR_THE_BEGINNING,
-        # on a secured cluster
-        "verify_incoming",
-        "verify_outgoing",
-        "verify_server_hostname",
-        "ca_file",
-        "cert_file",
-        "key_file",
-        "connect",
-        "acl",
-        # for a classic Swarm
-        _ALLOWS_COLONS,
-    }
-)
 
 
 def render(spec: Spec, address: str, hostname: str, *, answers_names: bool = False) -> str:
@@ -142,16 +103,6 @@ def _security(directory: str) -> dict[str, Any]:
         # An outage of the servers is not one of what they had allowed before.
         "acl": {"enabled": True, "default_policy": "deny", "down_policy": "extend-cache"},
     }
-
-
-def foreign_keys(config: dict[str, Any]) -> list[str]:
-    """Return the keys of a configuration that `render` never writes, such as `ports.http`."""
-    keys = set(config)
-    for section in ("ports", "addresses"):
-        inner = config.get(section)
-        if isinstance(inner, dict):
-            keys |= {f"{section}.{key}" for key in inner}
-    return sorted(keys - WRITTEN_KEYS)
 
 
 def render_for(spec: Spec, state: ConsulState) -> str:

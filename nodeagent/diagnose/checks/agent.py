@@ -13,9 +13,11 @@ from collections.abc import Iterator
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import since_boot_s
+from nodeagent.diagnose.facts.run import CLOCK, SPEC, STATUS, UNITS, AgentStatus
+from nodeagent.diagnose.facts.steps import STEPS, StepRow
+from nodeagent.diagnose.facts.units import AGENT, CHANGEABLE, PRIVATE, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import STEP_LAYERS, all_steps
-from nodeagent.machine.model import JsonObject
+from nodeagent.diagnose.steps import STEP_LAYERS, all_steps, is_paused
 
 SETTLED_S = 60.0  # `install` restarts the agent by then
 STUCK_S = 120.0  # for as long the agent may wait for the same thing
@@ -23,8 +25,7 @@ SILENT_S = 90.0  # WatchdogSec= is 60, and ending it takes a while
 
 
 def _unit(facts: Facts) -> dict[str, str]:
-    properties: dict[str, str] = facts["units"].get(paths.AGENT_UNIT, {})
-    return properties
+    return facts[UNITS].get(paths.AGENT_UNIT, {})
 
 
 def _runs(facts: Facts) -> bool:
@@ -33,7 +34,7 @@ def _runs(facts: Facts) -> bool:
 
 def _program(facts: Facts) -> Iterator[Finding]:
     """systemd reports both as the exit status 203 of the unit, which says little."""
-    agent = facts["agent"]
+    agent = facts[AGENT]
     if not agent["has_program"]:
         yield Finding(
             cause=f"the program is not there: {paths.LAUNCHER} is missing",
@@ -53,7 +54,7 @@ def _secrets(facts: Facts) -> Iterator[Finding]:
     spec_directory = str(paths.SPEC.parent)
     readable = {}
     foreign = []
-    for path, (mode, owner) in facts["private"].items():
+    for path, (mode, owner) in facts[PRIVATE].items():
         if owner != 0:
             foreign.append(path)
         # The directory of the spec may be listed: the files in it have modes of their own.
@@ -77,7 +78,7 @@ def _secrets(facts: Facts) -> Iterator[Finding]:
 
 def _paused(facts: Facts) -> Iterator[Finding]:
     """For information only: somebody asked for it with `nodeagent pause`."""
-    reason = facts["status"].get("paused")
+    reason = facts[STATUS].get("paused")
     if reason:
         yield note(
             cause=f"the agent changes nothing here: {reason}",
@@ -90,9 +91,9 @@ def _lock(facts: Facts) -> Iterator[Finding]:
 
     Commands such as `nodeagent apply` take the lock for a round, so that alone is no fault.
     """
-    holder = facts["agent"]["lock_holder"]
+    holder = facts[AGENT]["lock_holder"]
     agent_pid = int(_unit(facts).get("MainPID") or 0)
-    sentence = str(facts["status"].get("sentence", ""))
+    sentence = facts[STATUS].get("sentence", "")
     is_waiting = "another nodeagent to finish its round" in sentence
     if is_waiting and holder and holder["pid"] != agent_pid:
         yield Finding(
@@ -105,7 +106,7 @@ def _lock(facts: Facts) -> Iterator[Finding]:
 
 def _silent(facts: Facts) -> Iterator[Finding]:
     """The status file is in /run, so there is none after a boot until the agent writes it."""
-    if _runs(facts) and not facts["status"]:
+    if _runs(facts) and not facts[STATUS]:
         yield Finding(
             cause="the agent runs and has written no status since this machine booted",
             evidence=(f"{paths.STATUS} is not there",),
@@ -115,7 +116,8 @@ def _silent(facts: Facts) -> Iterator[Finding]:
 
 def _files(facts: Facts) -> Iterator[Finding]:
     """Find what was changed in the files that `install` has written, and who else could do that."""
-    for step in facts.newer("steps", []):
+    steps: list[StepRow] = facts.newer(STEPS.name, [])
+    for step in steps:
         if step["name"] == "install":
             yield Finding(
                 cause=f"a file of nodeagent's own is not as it was installed: {step['sentence']}",
@@ -125,7 +127,7 @@ def _files(facts: Facts) -> Iterator[Finding]:
                 lasts=True,
                 layer="host",  # a unit that is empty is masked for systemd, for one
             )
-    for path, (mode, owner) in facts.newer("changeable", {}).items():
+    for path, (mode, owner) in facts.newer(CHANGEABLE.name, {}).items():
         fix = f"chown root:root {path}" if owner else f"chmod go-w {path}"
         # A warning: where a group has root alone, 0664 is harmless and common.
         yield warning(
@@ -155,13 +157,13 @@ def _status(facts: Facts) -> Iterator[Finding]:
                 layer=STEP_LAYERS.get(step["name"], ""),
             )
             return
-    if facts.maybe("agent").get("is_paused"):
+    if is_paused(facts):
         yield from _due_on_paused_node(steps)
         return
-    status = facts["status"]
+    status = facts[STATUS]
     if status.get("state") in (None, "ready", "paused"):
         return
-    stuck_s = _stuck_s(status, facts["clock"]["now"])
+    stuck_s = _stuck_s(status, facts[CLOCK]["now"])
     if stuck_s > STUCK_S:
         open_steps = [
             f"step {step['name']}: {step['state']}: {step['sentence']}"[:200] for step in steps
@@ -179,15 +181,14 @@ def _status(facts: Facts) -> Iterator[Finding]:
 
 def _last_words(facts: Facts) -> list[str]:
     """Return the last line of each daemon that does not run."""
-    return [
-        f"{unit}: {lines[-1]}"[:200] for unit, lines in facts.maybe("units.logs").items() if lines
-    ]
+    logs = facts.known(UNIT_LOGS) or {}
+    return [f"{unit}: {lines[-1]}"[:200] for unit, lines in logs.items() if lines]
 
 
 def _last_changes(facts: Facts) -> list[str]:
     """Return what was changed on the machine last, where the cause may be."""
     recent = facts.maybe("recent")
-    now = facts["clock"]["now"]
+    now = facts[CLOCK]["now"]
     changes = []
     for path, changed_at in recent.get("files", [])[:3]:
         minutes = (now - changed_at) / 60
@@ -200,11 +201,11 @@ def _last_changes(facts: Facts) -> list[str]:
 def _origin(facts: Facts, step: str) -> tuple[str, ...]:
     """Return what has the agent take the step `role`: only a changed spec does."""
     if step == "role":
-        return (f"{paths.SPEC}: role: {facts['spec'].get('role')}",)
+        return (f"{paths.SPEC}: role: {facts[SPEC].get('role')}",)
     return ()
 
 
-def _due_on_paused_node(steps: list[JsonObject]) -> Iterator[Finding]:
+def _due_on_paused_node(steps: list[StepRow]) -> Iterator[Finding]:
     """A paused agent leaves the node as it is, so what is not as it should be stays like that."""
     if steps and steps[0]["state"] == "due":
         name = steps[0]["name"]
@@ -216,7 +217,7 @@ def _due_on_paused_node(steps: list[JsonObject]) -> Iterator[Finding]:
         )
 
 
-def _open_steps(facts: Facts) -> list[JsonObject]:
+def _open_steps(facts: Facts) -> list[StepRow]:
     """Return the steps that are neither done nor held."""
     open_steps = []
     for step in all_steps(facts):
@@ -225,7 +226,7 @@ def _open_steps(facts: Facts) -> list[JsonObject]:
     return open_steps
 
 
-def _stuck_s(status: JsonObject, now: float) -> float:
+def _stuck_s(status: AgentStatus, now: float) -> float:
     """Return for how long the agent has not got on, by its status."""
     updated_at = float(status.get("updated") or 0)
     if status.get("ready_s") is not None:
@@ -242,7 +243,7 @@ def _watchdog(facts: Facts) -> Iterator[Finding]:
     when it does not; here neither has happened.
     """
     last_sign_s = since_boot_s(_unit(facts), "Watchdog")
-    silent_s = facts["clock"]["uptime_s"] - last_sign_s
+    silent_s = facts[CLOCK]["uptime_s"] - last_sign_s
     if _runs(facts) and last_sign_s and silent_s > SILENT_S:
         yield Finding(
             cause=f"the agent hangs: no watchdog signal for {silent_s:.0f} s",
@@ -258,10 +259,10 @@ def _version(facts: Facts) -> Iterator[Finding]:
     `install` writes the program only if it is another one, and restarts the agent then. So a
     program that is much younger than the process has not been started.
     """
-    clock = facts["clock"]
+    clock = facts[CLOCK]
     booted_at = clock["now"] - clock["uptime_s"]
     began_at = booted_at + since_boot_s(_unit(facts), "ExecMainStart")
-    installed_at = facts["agent"]["installed"]
+    installed_at = facts[AGENT]["installed"]
     is_settled = clock["now"] - installed_at > SETTLED_S
     if _runs(facts) and installed_at > began_at + SETTLED_S and is_settled:
         age_s = installed_at - began_at

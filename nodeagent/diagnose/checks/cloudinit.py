@@ -11,6 +11,8 @@ import re
 from collections.abc import Iterator
 
 from nodeagent.diagnose.checks.host import is_copied_disk
+from nodeagent.diagnose.facts.run import CLOCK
+from nodeagent.diagnose.facts.units import CLOUD_INIT, IDENTITY, JOBS, CloudInit
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, warning
 
 # Errors of the modules that run what user-data brings: runcmd and scripts. They are judged by
@@ -20,25 +22,18 @@ LONGEST_S = 600.0  # to install what user-data asks for, from slow mirrors
 STATUS_FILE = "/run/cloud-init/status.json"
 
 
-def _cloud_init(facts: Facts) -> dict[str, object]:
+def _cloud_init(facts: Facts) -> CloudInit:
     """Return the facts of cloud-init; {} where it does not run at all."""
-    cloud_init = facts["cloud-init"]
+    cloud_init = facts[CLOUD_INIT]
     if not cloud_init["is_installed"] or cloud_init["is_disabled"]:
         return {}
-    return dict(cloud_init)
+    return cloud_init
 
 
 def _errors(facts: Facts, *, of_scripts: bool) -> list[str]:
     """Return the errors of the user-data's own scripts, or all others."""
-    if not _cloud_init(facts):
-        return []
-    errors = []
-    for error in facts["cloud-init"]["errors"]:
-        text = str(error)
-        is_of_script = SCRIPTS.search(text) is not None
-        if is_of_script == of_scripts:
-            errors.append(text)
-    return errors
+    errors = _cloud_init(facts).get("errors", [])
+    return [error for error in errors if bool(SCRIPTS.search(error)) == of_scripts]
 
 
 def _userdata(facts: Facts) -> Iterator[Finding]:
@@ -63,7 +58,7 @@ def _userdata(facts: Facts) -> Iterator[Finding]:
 
 def _disabled(facts: Facts) -> Iterator[Finding]:
     """For information only: a node that is installed works without cloud-init."""
-    cloud_init = facts["cloud-init"]
+    cloud_init = facts[CLOUD_INIT]
     if cloud_init["is_installed"] and cloud_init["is_disabled"]:
         yield note(
             cause="cloud-init is disabled: new user-data does not reach this machine",
@@ -78,7 +73,7 @@ def _status(facts: Facts) -> Iterator[Finding]:
     jobs are named.
     """
     cloud_init = _cloud_init(facts)
-    clock = facts["clock"]
+    clock = facts[CLOCK]
     up_s = clock.get("up_s", clock["uptime_s"])
     errors = _errors(facts, of_scripts=False)
     if errors:
@@ -89,7 +84,7 @@ def _status(facts: Facts) -> Iterator[Finding]:
         )
     elif cloud_init and not cloud_init["is_over"] and up_s > LONGEST_S:
         evidence = [f"{STATUS_FILE}: stage {cloud_init['stage'] or 'none'}"]
-        jobs = [str(unit) for unit in facts.get("units.jobs") or ()]
+        jobs = facts.known(JOBS)
         if jobs:
             evidence.append(f"systemctl list-jobs: {', '.join(jobs[:6])}")
         yield Finding(
@@ -101,7 +96,7 @@ def _status(facts: Facts) -> Iterator[Finding]:
 
 def _datasource(facts: Facts) -> Iterator[Finding]:
     """DataSourceNone is what cloud-init falls back to when no provider answers."""
-    datasource = str(_cloud_init(facts).get("datasource", ""))
+    datasource = _cloud_init(facts).get("datasource", "")
     if "DataSourceNone" in datasource:
         yield warning(
             cause="cloud-init found no provider: its user-data never reached this machine",
@@ -116,8 +111,8 @@ def _instance(facts: Facts) -> Iterator[Finding]:
     This also finds copies that kept their original's machine-id. A machine that its provider has
     renamed has a new name, too, and is none.
     """
-    instance = str(_cloud_init(facts).get("instance", ""))
-    recorded_instance = str(facts["identity"].get("instance", ""))
+    instance = _cloud_init(facts).get("instance", "")
+    recorded_instance = str(facts[IDENTITY].get("instance", ""))
     if not instance or recorded_instance in ("", instance):
         return
     if is_copied_disk(facts, instance):

@@ -11,11 +11,14 @@ import re
 from pathlib import Path
 
 from nodeagent import paths
+from nodeagent.diagnose.facts.consul import CONSUL_LOG, CONSUL_STATUS
+from nodeagent.diagnose.facts.peers import CONSUL_AGENT, CONSUL_LED, ConsulAgent, OwnConsul
+from nodeagent.diagnose.facts.run import CLOCK, SPEC
+from nodeagent.diagnose.facts.units import Process
 from nodeagent.diagnose.findings import Confidence, Facts, Finding, Severity
+from nodeagent.diagnose.steps import step_finding
 from nodeagent.machine import consul_log
-from nodeagent.machine.consul_api import section
-from nodeagent.machine.model import JsonObject
-from nodeagent.steps.consul_config import CONTAINER, CONTAINER_CONFIG, SYSTEM_DOCKER
+from nodeagent.steps.consul_config import CONTAINER, SYSTEM_DOCKER
 
 RECENT_S = 90.0  # joins, probes, calls and exchanges of state are all repeated sooner
 ELECTION_S = 15.0  # which an election takes at most, also on a busy machine
@@ -41,15 +44,15 @@ _END = rf"^==> |Error starting agent|^\* (?!Failed to join)|{consul_log.CRASH}"
 # -- what Consul says
 
 
-def agent_of(facts: Facts) -> JsonObject:
+def agent_of(facts: Facts) -> ConsulAgent:
     """What Consul on this node answers; {} where it has nothing to say.
 
     Raises NotKnownError where it could not be asked.
     """
-    return facts["consul.agent"] or {}
+    return facts[CONSUL_AGENT] or {}
 
 
-def own_of(facts: Facts) -> JsonObject:
+def own_of(facts: Facts) -> OwnConsul:
     """What Consul says of itself: its name, address, datacenter and raft; {} if it says nothing.
 
     Raises NotKnownError where it could not be asked.
@@ -57,13 +60,9 @@ def own_of(facts: Facts) -> JsonObject:
     return agent_of(facts).get("self") or {}
 
 
-def own_if_known(facts: Facts) -> JsonObject:
-    """The same for checks that can do without: {} also where Consul could not be asked."""
-    return facts.maybe("consul.agent").get("self") or {}
-
-
 def is_down(facts: Facts) -> bool:
-    return facts.maybe("consul.agent").get("http") != "ok"
+    agent = facts.known(CONSUL_AGENT) or {}
+    return agent.get("http") != "ok"
 
 
 def recent_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> list[str]:
@@ -72,35 +71,30 @@ def recent_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> l
     What it said before its last start is over, unless that failed and is tried again and again.
     Where it does not run, the end of its log counts as now.
     """
-    log = facts.maybe("consul.log")
+    log = facts.known(CONSUL_LOG) or {}
     end = log.get("last", 0)
     if log.get("is_up"):
-        end = facts.maybe("clock").get("now", 0)
-        status = facts.maybe("consul.status")
+        clock = facts.known(CLOCK)
+        end = clock["now"] if clock else 0
+        status = facts.known(CONSUL_STATUS) or {}
         is_retried = is_down(facts) and status.get("restarts")
         if not is_retried:
             recent_s = min(recent_s, status.get("age_s", recent_s))
-    since = end - recent_s
-    messages = []
-    for entry in log.get("entries", ()):
-        message = entry["text"]
-        if entry["at"] >= since and re.search(pattern, message):
-            messages.append(message)
-    return messages
+    recent = [entry["text"] for entry in log.get("entries", ()) if entry["at"] >= end - recent_s]
+    return [message for message in recent if re.search(pattern, message)]
 
 
 def is_electing(facts: Facts) -> bool:
     """Whether an election has only begun: Consul was just started, or just missed its leader."""
-    age_s = facts.maybe("consul.status").get("age_s")
-    if age_s is not None and age_s < ELECTION_S:
+    status = facts.known(CONSUL_STATUS) or {}
+    if status.get("age_s", ELECTION_S) < ELECTION_S:
         return True
     return bool(recent_messages(facts, "(?i)heartbeat timeout reached", ELECTION_S))
 
 
 def refusal_of(facts: Facts, question: str) -> str:
     """Why Consul did not answer one of the questions of `consul.agent`, such as `self`; or ""."""
-    errors = section(agent_of(facts), "errors")
-    return str(errors.get(question, ""))
+    return agent_of(facts).get("errors", {}).get(question, "")
 
 
 def reason_of_end(facts: Facts) -> str:
@@ -122,7 +116,8 @@ def log_line(facts: Facts, message: str) -> str:
     """A message of Consul's log as evidence, with the place where it stands; "" for none."""
     if not message:
         return ""
-    path = facts.maybe("consul.log").get("path") or f"journal of {paths.CONSUL_UNIT}"
+    log = facts.known(CONSUL_LOG) or {}
+    path = log.get("path") or f"journal of {paths.CONSUL_UNIT}"
     return f"{path}: {message[:240]}"
 
 
@@ -163,6 +158,16 @@ def remark(cause: str, *evidence: Evidence, fix: Fix = ()) -> Finding:
     return blame(cause, *evidence, fix=fix, severity="warn", explains=())
 
 
+def blame_step(facts: Facts, name: str, matching: str) -> Finding | None:
+    """What a step says of Consul's files: the cause if Consul does not work, else a warning."""
+    agent = facts.known(CONSUL_AGENT) or {}
+    led = facts.known(CONSUL_LED) or {}
+    is_refused = agent.get("errors", {}).get("self", "").startswith("4")
+    is_broken = not agent.get("leader") or is_refused or led.get("token", "").startswith("4")
+    explains = CONSEQUENCES if is_broken else ()
+    return step_finding(facts, name, matching, explains, is_broken=is_broken)
+
+
 def severity_of_other_node(facts: Facts) -> Severity:
     """How bad another node's trouble is: this one works as long as there is a leader."""
     return "warn" if agent_of(facts).get("leader") else "fail"
@@ -179,7 +184,7 @@ def ports_taken(facts: Facts) -> list[int]:
 
 def blame_port_holder(facts: Facts, port: int) -> Finding:
     """A finding for one of `ports_taken`, with the program that has it."""
-    status = facts.maybe("consul.status")
+    status = facts.known(CONSUL_STATUS) or {}
     holders = status.get("holders") or {}
     holder = holders.get(str(port))
     program = program_of(holder, "another program")
@@ -193,7 +198,7 @@ def blame_port_holder(facts: Facts, port: int) -> Finding:
 
 def messages_of_taken_ports(facts: Facts) -> list[str]:
     """What Consul has said of ports that others have; [] if it runs well by now."""
-    status = facts.maybe("consul.status")
+    status = facts.known(CONSUL_STATUS) or {}
     is_running = status.get("status") in ("running", None)
     has_restarted = bool(status.get("restarts"))
     if is_running and not has_restarted and not is_down(facts):
@@ -201,7 +206,7 @@ def messages_of_taken_ports(facts: Facts) -> list[str]:
     return recent_messages(facts, consul_log.ADDRESS_IN_USE)
 
 
-def program_of(listener: JsonObject | None, unknown: str) -> str:
+def program_of(listener: Process | None, unknown: str) -> str:
     """Name the program that listens on a port; `unknown` where only root may see it."""
     if not listener:
         return unknown
@@ -212,37 +217,14 @@ def program_of(listener: JsonObject | None, unknown: str) -> str:
 
 
 def restart_consul(facts: Facts) -> str:
-    if facts.maybe("spec").get("runtime") == "container":
+    spec = facts.known(SPEC) or {}
+    if spec.get("runtime") == "container":
         return f"{SYSTEM_DOCKER} restart {CONTAINER}"
     return f"systemctl restart {paths.CONSUL_UNIT}"
 
 
 def replace_database(facts: Facts) -> str:
     """Return what shows how Consul gets a new database: from other servers, if there are any."""
-    has_others = facts.maybe("spec").get("servers") != 1
-    verb = "nodeagent recover --rejoin" if has_others else "nodeagent recover"
+    spec = facts.known(SPEC) or {}
+    verb = "nodeagent recover" if spec.get("servers") == 1 else "nodeagent recover --rejoin"
     return f"{verb}  # shows what it would do"
-
-
-def rewrite_files(facts: Facts) -> tuple[str, str]:
-    """Have the agent write Consul's files anew, and Consul read them.
-
-    One that runs is restarted only with files that it takes: the agent may not have got to them.
-    """
-    restart = restart_consul(facts)
-    if is_down(facts):
-        return wake_agent(facts), restart
-    program = str(paths.CONSUL_BINARY)
-    directory = str(paths.CONSUL_CONFIG.parent)
-    if facts.maybe("spec").get("runtime") == "container":
-        program = f"{SYSTEM_DOCKER} exec {CONTAINER} consul"
-        directory = CONTAINER_CONFIG
-    return wake_agent(facts), f"{program} validate {directory} && {restart}"
-
-
-def wake_agent(facts: Facts) -> str:
-    """Have the agent make another round now: it puts right the files that it has written."""
-    is_paused = facts.maybe("agent").get("is_paused") or facts.maybe("status").get("paused")
-    if is_paused:
-        return "nodeagent resume"
-    return f"systemctl restart {paths.AGENT_UNIT}"

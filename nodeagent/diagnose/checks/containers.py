@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.diagnose.checks.consul_evidence import remark, wake_agent
+from nodeagent.diagnose.checks.consul_evidence import remark
 from nodeagent.diagnose.checks.peers import LED
+from nodeagent.diagnose.facts.containers import OFFERS
+from nodeagent.diagnose.facts.peers import CONSUL_LED
 from nodeagent.diagnose.findings import Facts, Finding, settling
+from nodeagent.diagnose.steps import wake_agent
 from nodeagent.machine.model import CONTAINER_ID_PREFIX
 
 SETTLED_S = 10.0  # after a change the agent may still be at work
@@ -15,12 +18,13 @@ SETTLED_S = 10.0  # after a change the agent may still be at work
 
 def _services(facts: Facts) -> Iterator[Finding]:
     """A client finds nobody under a name that is missing, and a dead port under one too many."""
-    here = facts.maybe("containers")
-    complaints = here.get("complaints") if here else None
+    here = facts.known(OFFERS) or {}
+    complaints = here.get("complaints")
     if complaints:  # whose owner looks for a service, or its check, and finds none
         cause, _, reason = complaints[0].partition(": ")
         yield replace(remark(cause, reason, *complaints[1:]), lasts=True)
-    registered = facts.maybe("consul.led").get("containers")
+    led = facts.known(CONSUL_LED) or {}
+    registered = led.get("containers")
     if registered is None or not here or here["unchanged_s"] < SETTLED_S:
         return
     services = here["services"]

@@ -35,7 +35,7 @@ from nodeagent.diagnose.facts.host import (
 )
 from nodeagent.diagnose.facts.network import CARDS, LISTENERS, PEERS
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import MAX_SENTENCE, find_step, step_findings
+from nodeagent.diagnose.steps import MAX_CAUSE, find_step, step_findings
 from nodeagent.machine.model import short_name
 from nodeagent.spec.engine_keys import GRAPH_DRIVERS
 from nodeagent.steps.identity import NODE_NAME, Record
@@ -531,7 +531,7 @@ def _cgroup(facts: Facts) -> Iterator[Finding]:
     elif step.get("state") == "done" and "accounting is off" in step["sentence"]:
         is_harmless = step["sentence"].startswith("swap") or kernel["is_container"]
         report = note if is_harmless else warning
-        yield report(cause=step["sentence"][:MAX_SENTENCE], evidence=("nodeagent plan: kernel",))
+        yield report(cause=step["sentence"][:MAX_CAUSE], evidence=("nodeagent plan: kernel",))
     else:
         yield from step_findings(facts, "kernel")
 

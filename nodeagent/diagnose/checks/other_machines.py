@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent import paths
 from nodeagent.diagnose.checks.host import CLUSTER
+from nodeagent.diagnose.facts.peers import CONSUL_AGENT
+from nodeagent.diagnose.facts.run import SPEC
 from nodeagent.diagnose.findings import Facts, Finding, settling, warning
 from nodeagent.machine.model import JsonObject
 
@@ -37,11 +39,11 @@ def _outdated_join(facts: Facts) -> Finding | None:
 
     A server that is only off stays among raft's.
     """
-    consul = facts.maybe("consul.agent")
+    consul = facts.known(CONSUL_AGENT) or {}
     voters = {peer.rpartition(":")[0] for peer in consul.get("peers") or ()}
     if not consul.get("leader") or not voters:
         return None
-    places = facts["spec"].get("join") or ()
+    places = facts[SPEC].get("join") or ()
     for server in _silent_machines(facts):
         if server in places and server not in voters:
             present_servers = ", ".join(sorted(voters))
@@ -73,8 +75,8 @@ def _cut_off(facts: Facts) -> Finding | None:
     servers = peers["servers"]
     silent = _silent_machines(facts)
     on_wire = [machine for machine in silent if peers["neighbours"].get(machine)]
-    is_worker = facts.maybe("spec").get("role") == "worker"
-    is_certain = is_worker or bool(on_wire)
+    spec = facts.known(SPEC) or {}
+    is_certain = spec.get("role") == "worker" or bool(on_wire)
     if not servers or len(silent) < len(asked):
         return None
     if len(asked) == 1 and not is_certain:

@@ -14,9 +14,9 @@ import re
 from collections.abc import Iterable, Iterator
 
 from nodeagent import paths
-from nodeagent.diagnose.advice import set_aside
 from nodeagent.diagnose.checks.consul_evidence import (
     ADDRESS,
+    CONSEQUENCES,
     RECOVER,
     RETRIED_S,
     agent_of,
@@ -29,18 +29,24 @@ from nodeagent.diagnose.checks.consul_evidence import (
     recent_messages,
     refusal_of,
     remark,
-    restart_consul,
-    rewrite_files,
     severity_of_other_node,
-    wake_agent,
 )
+from nodeagent.diagnose.facts.consul import CONSUL_LOG
+from nodeagent.diagnose.facts.peers import (
+    CONSUL_DNS,
+    CONSUL_LED,
+    Member,
+    OwnConsul,
+    RaftRow,
+    ServerHealth,
+)
+from nodeagent.diagnose.facts.run import CLOCK, SPEC
 from nodeagent.diagnose.findings import Facts, Finding, settling
-from nodeagent.diagnose.steps import find_step
-from nodeagent.machine.consul_api import WRONG_GOSSIP_KEY, majority, section
-from nodeagent.machine.model import MANAGER_SERVICE, SERVICE_ID_PREFIX, JsonObject
+from nodeagent.diagnose.steps import find_step, step_finding, step_findings, wake_agent
+from nodeagent.machine.consul_api import WRONG_GOSSIP_KEY, majority
+from nodeagent.machine.model import SERVICE_ID_PREFIX
 from nodeagent.steps import services
 
-Row = JsonObject  # a member, a server or a node, as diagnose/facts/peers.py has it
 OFTEN = 5  # times within what is left of the log: one may be due to a busy machine
 DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
 
@@ -48,27 +54,31 @@ DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
 # -- who is there
 
 
-def _members(facts: Facts) -> list[Row]:
+def _members(facts: Facts) -> list[Member]:
     return agent_of(facts).get("members") or []
 
 
-def _living(facts: Facts) -> list[Row]:
+def _living(facts: Facts) -> list[Member]:
     return [member for member in _members(facts) if member["status"] == "alive"]
 
 
-def _own_address(facts: Facts) -> str | None:
-    """This node's address, as Consul has it; None where Consul says nothing of itself."""
-    address: str | None = own_of(facts).get("address")
-    return address
+def _own_address(facts: Facts) -> str:
+    """This node's address, as Consul has it; "" where Consul says nothing of itself."""
+    return own_of(facts).get("address", "")
 
 
-def _living_others(facts: Facts) -> list[Row]:
+def _living_others(facts: Facts) -> list[Member]:
     own_address = _own_address(facts)
     return [member for member in _living(facts) if member["address"] != own_address]
 
 
-def _living_servers(facts: Facts) -> list[Row]:
+def _living_servers(facts: Facts) -> list[Member]:
     return [member for member in _living(facts) if member["is_server"]]
+
+
+def _registered_nodes(facts: Facts) -> list[dict[str, str]]:
+    led = facts.known(CONSUL_LED) or {}
+    return led.get("nodes", [])
 
 
 def _is_led(facts: Facts) -> bool:
@@ -85,7 +95,7 @@ def _missing_addresses(facts: Facts) -> list[str]:
     """Addresses at which the spec has servers, and nobody is alive."""
     known = {member["address"] for member in _living(facts)}
     known.add(_own_address(facts))
-    places = facts["spec"].get("join") or ()
+    places = facts[SPEC].get("join") or ()
     addresses = filter(ADDRESS.fullmatch, places)  # without names
     return [address for address in addresses if address not in known]
 
@@ -101,7 +111,7 @@ def _list(words: Iterable[str], most: int = 3) -> str:
     return f"{names} and {rest} more" if rest > 0 else names
 
 
-def _list_places(rows: Iterable[Row]) -> str:
+def _list_places(rows: Iterable[Member]) -> str:
     return _list(f"{row['name']} ({row['address']})" for row in rows)
 
 
@@ -148,14 +158,7 @@ def _other_addresses(facts: Facts, messages: Iterable[str]) -> list[str]:
 
 
 def _datacenter(facts: Facts) -> Iterator[Finding]:
-    """This node's datacenter is not the spec's, or that of nodes which it met in gossip."""
-    expected = facts["spec"].get("datacenter")
-    running = own_of(facts).get("datacenter")
-    if expected and running and running != expected:
-        cause = f"Consul is in datacenter {running!r}, the spec says {expected!r}"
-        fix = rewrite_files(facts)
-        yield blame(cause, paths.CONSUL_CONFIG, fix=fix)
-        return
+    """Nodes that this one has met in gossip are in another datacenter."""
     messages = _unsettled_messages(facts, "part of wrong datacenter")
     strangers = set()
     for message in messages:
@@ -163,7 +166,7 @@ def _datacenter(facts: Facts) -> Iterator[Finding]:
         if match:
             strangers.add(f"{match[1]} (datacenter {match[2]!r})")
     if strangers:
-        own = running or expected
+        own = own_of(facts).get("datacenter") or facts[SPEC].get("datacenter")
         yield blame(
             f"this node is in datacenter {own!r}, not that of {_list(strangers, 2)}",
             messages[-1],
@@ -237,87 +240,36 @@ def _node_name(facts: Facts) -> Iterator[Finding]:
 def _gossip(facts: Facts) -> Iterator[Finding]:
     """Nodes with different gossip keys, who do not see each other: only the log tells of them.
 
-    Where this node is the odd one out, it is the one to mend; see `_is_odd_one_out`.
+    A keyring without this node's own key blocks the step `secrets`.
     """
-    wrong_keyring = _wrong_keyring(facts)
+    wrong_keyring = step_finding(facts, "secrets", paths.CONSUL_KEYRING.name, CONSEQUENCES)
     if wrong_keyring:
         yield wrong_keyring
         return
-    messages = _gossip_refusals(facts, rf"{WRONG_GOSSIP_KEY}|emote state is (not )?enc")
-    strangers = _other_addresses(facts, messages)
+    if is_down(facts):
+        return
+    messages = _unsettled_messages(facts, rf"{WRONG_GOSSIP_KEY}|emote state is (not )?enc")
+    strangers = _list_addresses(facts, _other_addresses(facts, messages))
     if not strangers:
         return
-    own_key = facts["consul.files"]["gossip"]
-    is_odd = _is_odd_one_out(facts)
-    places = _list_addresses(facts, strangers)
+    neighbours = len(_living_others(facts))
+    company = f" and {neighbours} others" if neighbours else ""
+    is_only_server = _is_led(facts) and len(_raft_addresses(facts)) == 1
+    # A server by itself hears those that are odd; a node that sees nobody is odd itself.
+    is_odd = not neighbours and not is_only_server
+    if is_odd:
+        cause = f"this node's gossip key is not that of {strangers}"
+    elif "not encrypted" in messages[-1]:
+        cause = f"{strangers} does not encrypt gossip, this node{company} does"
+    else:
+        cause = f"{strangers}: another gossip key than this node{company}"
     yield blame(
-        _gossip_cause(facts, places, messages[-1], is_odd=is_odd),
+        cause,
         messages[-1],
-        f"{paths.CONSUL_KEYS}: {own_key or 'no key'}",
+        paths.CONSUL_KEYS,
         fix=f"sha256sum {paths.SECRETS}  # on servers, here and there",
         severity="fail" if is_odd else severity_of_other_node(facts),
     )
-
-
-def _gossip_refusals(facts: Facts, pattern: str) -> list[str]:
-    """Messages about nodes with which this one cannot gossip; [] while Consul is down."""
-    if is_down(facts):
-        return []
-    return _unsettled_messages(facts, pattern)
-
-
-def _wrong_keyring(facts: Facts) -> Finding | None:
-    """Consul has a keyring without the key of its configuration, and prefers the keyring.
-
-    That is wrong where other nodes refuse it, and on the only server, which nobody could join. Else
-    it is what connects this node with the cluster, and the configuration is wrong.
-    """
-    files = facts["consul.files"]
-    own_key = files["gossip"]
-    keyring = files["keyring"]
-    if not own_key or keyring is None or own_key in keyring:
-        return None
-    keys = ", ".join(keyring) or "empty"
-    cause = f"Consul's keyring ({keys}) lacks the gossip key {own_key} of keys.json"
-    evidence = (f"{paths.CONSUL_KEYRING}: {keys}", f"{paths.CONSUL_KEYS}: {own_key}")
-    refusals = _gossip_refusals(facts, WRONG_GOSSIP_KEY)
-    is_alone = _is_only_server(facts) and not _living_others(facts)
-    if not is_alone and (_living_others(facts) or _is_led(facts) or not refusals):
-        # The agent writes keys.json anew, or says what is wrong with secrets.json.
-        return remark(cause, *evidence, fix=wake_agent(facts))
-    fix = (
-        f"systemctl stop {paths.AGENT_UNIT}",
-        set_aside(facts, paths.CONSUL_KEYRING),
-        restart_consul(facts),
-        f"systemctl start {paths.AGENT_UNIT}",
-    )
-    return blame(f"{cause}, and Consul uses that keyring", *refusals[-1:], *evidence, fix=fix)
-
-
-def _is_odd_one_out(facts: Facts) -> bool:
-    """Whether this node has the wrong gossip key, and not those that it does not understand.
-
-    A server by itself hears those that are odd; a node that sees nobody is odd itself.
-    """
-    return not _living_others(facts) and not _is_only_server(facts)
-
-
-def _is_only_server(facts: Facts) -> bool:
-    return _is_led(facts) and len(_raft_addresses(facts)) == 1
-
-
-def _gossip_cause(facts: Facts, strangers: str, message: str, *, is_odd: bool) -> str:
-    """Say who has which key; `strangers` are those that this node does not understand."""
-    own_key = facts["consul.files"]["gossip"]
-    if is_odd:
-        if own_key:
-            return f"this node's gossip key {own_key} is not that of {strangers}"
-        return f"this node has no gossip key, and {strangers} encrypts"
-    neighbours = len(_living_others(facts))
-    company = f" and {neighbours} others" if neighbours else ""
-    if "not encrypted" in message:
-        return f"{strangers} does not encrypt gossip, this node{company} does"
-    return f"{strangers}: another gossip key than this node{company} ({own_key or 'none'})"
 
 
 # -- consul.split
@@ -347,8 +299,8 @@ def _split(facts: Facts) -> Iterator[Finding]:
 
 def _other_clusters(facts: Facts) -> Iterator[Finding]:
     """Nodes of another cluster's spec that have come into this Consul."""
-    cluster = facts["spec"].get("cluster")
-    nodes = facts.maybe("consul.led").get("nodes") or []
+    cluster = facts[SPEC].get("cluster")
+    nodes = _registered_nodes(facts)
     strangers = {
         f"{node['name']} ({node['cluster']})" for node in nodes if node["cluster"] != cluster
     }
@@ -372,7 +324,7 @@ def _bootstrap(facts: Facts) -> Iterator[Finding]:
     servers = _living_servers(facts)
     expected = own.get("expect")
     if not expected:
-        expected = facts["spec"].get("servers") or 1
+        expected = facts[SPEC].get("servers") or 1
     different_counts = {server["expect"] for server in servers if server["expect"]}
     if len(different_counts) > 1:
         counts = [f"{server['name']}: {server['expect']}" for server in servers]
@@ -421,7 +373,7 @@ def _no_leader_for_worker(facts: Facts) -> Finding:
     return blame(cause, f"GET /v1/status/leader: {reason}", fix=DIAGNOSE_THERE, may_pass=may_pass)
 
 
-def _lost_quorum(facts: Facts, own: Row) -> Finding:
+def _lost_quorum(facts: Facts, own: OwnConsul) -> Finding:
     """A server's view of a cluster that had a leader once.
 
     Raft's list tells who votes. A voter that is alive in gossip may still not answer raft's calls.
@@ -459,7 +411,7 @@ def _lost_quorum(facts: Facts, own: Row) -> Finding:
     )
 
 
-def _moved_servers(servers: list[Row], raft: list[Row]) -> set[str]:
+def _moved_servers(servers: list[Member], raft: list[RaftRow]) -> set[str]:
     """Servers that raft knows at another address than they have now, by their node ids."""
     former_addresses = {server["id"]: server["address"] for server in raft}
     moved = set()
@@ -506,15 +458,16 @@ ELECTIONS_S = 600
 
 def _elections(facts: Facts) -> Iterator[Finding]:
     """One server calls for elections again and again: each is a pause for the whole cluster."""
-    for entry in facts.maybe("consul.log").get("entries", ()):
+    log = facts.known(CONSUL_LOG) or {}
+    for entry in log.get("entries", ()):
         message = entry["text"]
         times = entry.get("times", ())
-        since = facts["clock"]["now"] - ELECTIONS_S
+        since = facts[CLOCK]["now"] - ELECTIONS_S
         if not re.search(CALLS_ELECTION, message) or len(times) < ELECTIONS or times[0] < since:
             continue
         caller = re.search(rf"from=({ADDRESS.pattern})", message)
         name = "this server"
-        fix: str = "top  # is this machine too busy?"
+        fix = "top  # is this machine too busy?"
         if caller:
             name = _place(facts, caller[1])
             fix = DIAGNOSE_THERE
@@ -552,7 +505,7 @@ def _failed_members(facts: Facts) -> Iterator[Finding]:
 
 def _lost_udp(facts: Facts) -> Iterator[Finding]:
     """Members that answer gossip's probes by TCP alone: a firewall lets no UDP through."""
-    log = facts.maybe("consul.log")
+    log = facts.known(CONSUL_LOG) or {}
     for entry in log.get("entries", ()):
         message = entry["text"]
         match = re.search(r"Was able to connect to (\S+) .*probes failed", message)
@@ -565,9 +518,11 @@ def _lost_udp(facts: Facts) -> Iterator[Finding]:
 
 def _autopilot(facts: Facts) -> Iterator[Finding]:
     """Consul's own view of its servers: unhealthy ones, none to spare, or too few."""
-    health = section(facts.maybe("consul.led"), "autopilot")  # {} on a worker
-    servers = health.get("servers", [])
-    tolerance = health.get("tolerance", 0)
+    led = facts.known(CONSUL_LED) or {}
+    if "autopilot" not in led:  # as on a worker
+        return
+    servers = led["autopilot"]["servers"]
+    tolerance = led["autopilot"]["tolerance"]
     unhealthy = []
     for server in servers:
         if not server["is_healthy"] and not _is_unseen(server):
@@ -578,14 +533,14 @@ def _autopilot(facts: Facts) -> Iterator[Finding]:
         cause = f"unhealthy servers: {_list(unhealthy)}; {tolerance} more may fail"
     elif voters >= 3 and tolerance < 1:
         cause = f"none of the {voters} servers may fail now"
-    elif 0 < voters < facts["spec"].get("servers", 0):
-        cause = f"raft has {voters} servers, the spec says {facts['spec']['servers']}"
+    elif 0 < voters < facts[SPEC].get("servers", 0):
+        cause = f"raft has {voters} servers, the spec says {facts[SPEC]['servers']}"
     else:
         return
     yield remark(cause, "GET /v1/operator/autopilot/health")
 
 
-def _is_unseen(server: Row) -> bool:
+def _is_unseen(server: ServerHealth) -> bool:
     """Whether the leader, which may be new, has not looked at this server yet."""
     return (server["serf"], server["last_contact"]) == ("alive", "-1ns")
 
@@ -610,8 +565,7 @@ def _version(facts: Facts) -> Iterator[Finding]:
 
 def _agent_versions(facts: Facts) -> Iterator[Finding]:
     """Versions of nodeagent, as the nodes have registered them."""
-    nodes = facts.maybe("consul.led").get("nodes") or ()
-    versions = {node["version"] for node in nodes if node["version"]}
+    versions = {node["version"] for node in _registered_nodes(facts) if node["version"]}
     if len(versions) > 1:
         cause = f"nodeagent's versions differ: {_list(versions)}"
         evidence = "GET /v1/catalog/service/nodeagent: meta version"
@@ -630,7 +584,7 @@ def _dns(facts: Facts) -> Iterator[Finding]:
         yield blame_port_holder(facts, paths.CONSUL_DNS_PORT)
     if is_down(facts) or not _is_led(facts):
         return
-    dns = facts["consul.dns"]
+    dns = facts[CONSUL_DNS]
     answer = dns["answer"]
     if re.match(r"\d+ \d+ \d+ ", answer):  # an SRV record: priority, weight, port, target
         return
@@ -650,19 +604,9 @@ def _dns(facts: Facts) -> Iterator[Finding]:
 
 def _services(facts: Facts) -> Iterator[Finding]:
     """The agent has not registered what this node offers, or its check fails."""
-    states = facts.maybe("consul.led").get("services")
-    if states is None:
-        return
-    fix = ("nodeagent status", wake_agent(facts))
-    expected = set(services.VOUCHED)
-    if facts["spec"].get("role") == "server":
-        expected.add(MANAGER_SERVICE)
-    registered = {id_.removeprefix(SERVICE_ID_PREFIX) for id_ in states}
-    missing = expected - registered
-    if missing:
-        cause = f"not registered in Consul for this node: {_list(missing)}"
-        yield remark(cause, "GET /v1/agent/services", fix=fix)
-    for id_, state in states.items():
+    yield from step_findings(facts, "services")
+    led = facts.known(CONSUL_LED) or {}
+    for id_, state in led.get("services", {}).items():
         if state["status"] != "critical" or not state["output"]:  # it was not looked at yet
             continue
         output = state["output"]
@@ -676,7 +620,7 @@ def _services(facts: Facts) -> Iterator[Finding]:
         else:
             reason = output
         cause = f"{name} of this node is critical in Consul: {reason}".rstrip(".")
-        yield remark(cause, output, fix=fix[0])
+        yield remark(cause, output, fix="nodeagent status")
 
 
 def _is_answered_again(facts: Facts, output: str) -> bool:

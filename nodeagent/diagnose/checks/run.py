@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent import paths
+from nodeagent.diagnose.facts.run import RUN, SPEC
 from nodeagent.diagnose.findings import Check, Facts, Finding, note
 
 
 def _root(facts: Facts) -> Iterator[Finding]:
     """For information only: what an ordinary user may not see is reported as unknown anyway."""
-    if not facts["run"]["is_root"]:
+    if not facts[RUN]["is_root"]:
         yield note(
             cause="without root much of this node cannot be seen",
             fix=("sudo nodeagent diagnose",),
@@ -22,7 +23,7 @@ def _root(facts: Facts) -> Iterator[Finding]:
 
 def _spec(facts: Facts) -> Iterator[Finding]:
     """An agent without a spec that it can read does nothing: this explains all its checks."""
-    problem = facts["spec"]["problem"]
+    problem = facts[SPEC]["problem"]
     if not problem:
         return
     fix = f"nodeagent validate {paths.SPEC}"

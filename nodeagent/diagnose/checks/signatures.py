@@ -1,10 +1,11 @@
 """Words by which the daemons' last lines tell why they ended: a pattern, and what it means.
 
 Each row is a regular expression for a line of the daemon's journal, and a cause that completes
-"Consul does not run: …". `{0}` and `{1}` in it are the groups that were found. The first row that
-fits any of the lines wins, so exact rows stand above those that fit much.
+"containerd does not run: …". `{0}` and `{1}` in it are the groups that were found. The first row
+that fits any of the lines wins, so exact rows stand above those that fit much.
 
-Where no row fits, checks/units.py reports how the unit ended, with its last lines as evidence.
+Where no row fits, checks/units.py reports how the unit ended, and the daemon's last line as it is.
+So a row is only for words that do not explain themselves, or that are seldom the last ones.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import re
 from collections.abc import Iterable
 
 from nodeagent import paths
-from nodeagent.machine import consul_log, engine_program
+from nodeagent.machine import engine_program
 
 MAX_CAUSE = 110  # characters
 
@@ -38,45 +39,13 @@ EVERY: tuple[Signature, ...] = (
     (r"listener for main endpoint: is a directory", f"{CONTAINERD_SOCKET} is a directory"),
     (r"(/\S+\.sock): is a directory", "{0} is a directory"),
 )
-# What a program says last of all, whatever it is.
-LAST_WORDS: tuple[Signature, ...] = (
-    *((pattern, "it crashed: {0}") for pattern in engine_program.CRASHES),
-    (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
-    (r"^containerd: (.*)", "{0}"),
-)
 # dockerd's; the System Engine is one, too.
 ENGINE: tuple[Signature, ...] = (
     (r"unable to configure the Docker daemon with file (\S+): (.*)", "{0}: {1}"),
-    (
-        r"the following directives are specified both as a flag and in the configuration "
-        r"file: ([^\"]+)",
-        "options are set both by a flag and in daemon.json: {0}",
-    ),
-    (r"(--live-restore daemon configuration is incompatible with swarm mode)", "{0}"),
-    (r"(--firewall-backend=nftables is incompatible with swarm mode)", "{0}"),
-    (r"(--cluster-store and --cluster-advertise[^\"]*incompatible with swarm mode)", "{0}"),
+    (r"(--[\w-]+[^\"]*incompatible with swarm mode)", "{0}"),
     (r"discovery service not supported", "its build has no Consul backend"),
-    (
-        r"unknown log opt '([^']+)'",
-        "daemon.json has the log option {0}, which no driver of it knows",
-    ),
-    (
-        r"(?:unknown flag|unknown shorthand flag): ([^\"\s]+)",
-        "its unit has the flag {0}, which it does not know",
-    ),
-    (
-        r"pid file found, ensure docker is not running or delete (\S+)",
-        "another Engine runs already, or left its pid file {0}",
-    ),
-    (r"process with PID (\d+) is still running", "another Engine runs already, as process {0}"),
-    (
-        r"(?:Devices cgroup isn't mounted|cgroup mountpoint does not exist)",
-        "cgroups are not mounted",
-    ),
-    (
-        r"error creating (?:default )?\"?bridge\"? network: ([^\"]+)",
-        "it cannot make its bridge: {0}",
-    ),
+    (r"unknown (?:shorthand )?flag: ([^\"\s]+)", "it does not know the flag {0} of its unit"),
+    (r"pid file found, .* or delete (\S+)", "another Engine runs, or left its pid file {0}"),
     (
         r"(?:failed to dial|dial unix) \"?(\S*containerd\S*sock)",
         "containerd does not answer at {0}",
@@ -93,17 +62,12 @@ ENGINE: tuple[Signature, ...] = (
     ),
     (r"failed to start daemon: (.*?)\"?$", "{0}"),
 )
-CONSUL: tuple[Signature, ...] = (
-    (r"Error parsing (\S+): (.*)", "its configuration {0} is wrong: {1}"),
-    (r"(?:==> |Error: )?(Multiple private IPv4 addresses found.*)", "{0}"),
-    (rf"bind: {consul_log.ADDRESS_IN_USE}", "another process has one of its ports"),
-    (r"==> (.*)", "{0}"),  # what Consul tells the operator before its log begins
+# What a program says last of all, whatever it is.
+LAST_WORDS: tuple[Signature, ...] = (
+    *((pattern, "it crashed: {0}") for pattern in engine_program.CRASHES),
+    (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
+    (r"^containerd: (.*)", "{0}"),
 )
-SIGNATURES: dict[str, tuple[Signature, ...]] = {
-    paths.ENGINE_UNIT: (*EVERY, *ENGINE, *LAST_WORDS),
-    paths.SYSTEM_ENGINE_UNIT: (*EVERY, *ENGINE, *LAST_WORDS),
-    paths.CONSUL_UNIT: (*EVERY, *CONSUL, *LAST_WORDS),
-}
 
 # What removes the cause, by the line that names it. `{engine}` is the Engine's data-root.
 REMEDIES: tuple[tuple[str, tuple[str, ...]], ...] = (
@@ -127,13 +91,20 @@ def cause(unit: str, lines: Iterable[str]) -> tuple[str, str]:
     `lines` are the oldest first. Of several lines that fit one row the newest counts.
     """
     newest_first = list(lines)[::-1]
-    for pattern, meaning in SIGNATURES.get(unit, (*EVERY, *LAST_WORDS)):
+    of_engine = ENGINE if unit in (paths.ENGINE_UNIT, paths.SYSTEM_ENGINE_UNIT) else ()
+    for pattern, meaning in (*EVERY, *of_engine, *LAST_WORDS):
         for line in newest_first:
             match = re.search(pattern, line)
             if match:
                 groups = [(group or "").strip(' "\\') for group in match.groups()]
                 return meaning.format(*groups)[:MAX_CAUSE], line.strip()
     return "", ""
+
+
+def own_lines(unit: str, lines: Iterable[str]) -> list[str]:
+    """Return what a unit's program has written, without systemd's lines about the unit."""
+    of_systemd = (f"{unit}: ", "Starting ", "Started ", "Stopping ", "Stopped ", "Failed to start ")
+    return [line for line in lines if line.strip() and not line.startswith(of_systemd)]
 
 
 def is_of_systemd(line: str) -> bool:

@@ -15,14 +15,23 @@ import shlex
 from collections.abc import Iterator, Mapping
 from functools import partial
 
-from nodeagent.diagnose.checks.consul import DOCKER
 from nodeagent.diagnose.checks.consul_evidence import RECOVER
 from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay
+from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS
+from nodeagent.diagnose.facts.swarm import (
+    SWARM_CONTAINERS,
+    SWARM_ENGINE,
+    SWARM_FILES,
+    SWARM_MANAGERS,
+    SWARM_NODES,
+    SWARM_RECORD,
+)
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import find_step
+from nodeagent.diagnose.steps import find_step, step_finding
 from nodeagent.machine.model import JsonObject
 from nodeagent.steps import swarm_nodes
 from nodeagent.steps.classic import membership
+from nodeagent.steps.consul_config import SYSTEM_DOCKER
 
 DAY_S = 86_400.0
 MOST_NAMES = 4  # of nodes that one finding lists
@@ -30,31 +39,19 @@ ALL = ("swarm.*", "ag.status")
 broken = partial(Finding, explains=ALL)  # this node can do nothing in its Swarm
 OPEN = "have the provider's firewall let UDP 4789 and TCP and UDP 7946 through between all nodes"
 SWARM_ROLES = {"server": "manager", "worker": "worker"}  # by the role in the spec
-# What the Engine says of its Swarm, and what it means.
-ERRORS = (
-    (r"does not have a leader", "the Swarm's managers have no leader"),
-    (r"context deadline exceeded|i/o timeout", "the Swarm's managers do not answer"),
-    (r"connection refused", "nothing listens at the Swarm's managers"),
-    (
-        r"certificate .*(?:expired|not yet valid)",
-        "a certificate of the Swarm has expired or is not valid yet",
-    ),
-    (r"x509|certificate signed by unknown", "the manager there is of another Swarm"),
-    (r"could not find local IP address|must specify a listen|advertise", "its address is gone"),
-)
 
 
 def _is_native(facts: Facts) -> bool:
-    return bool(facts["mode"] == "native")
+    return facts[MODE] == "native"
 
 
 def _certificate_file(facts: Facts) -> str:
-    return f"{facts['swarm.files']['place']}/certificates/swarm-node.crt"
+    return f"{facts[SWARM_FILES]['place']}/certificates/swarm-node.crt"
 
 
 def _subject(facts: Facts) -> dict[str, str]:
     """Return the parts of the subject of the node's certificate; {} without one."""
-    certificates = facts["swarm.files"].get("certificate")
+    certificates = facts[SWARM_FILES].get("certificate")
     if not certificates:
         return {}
     subject = {}
@@ -68,8 +65,8 @@ def _subject(facts: Facts) -> dict[str, str]:
 
 
 def _files(facts: Facts) -> Iterator[Finding]:
-    files = facts["swarm.files"]
-    now = facts["clock"]["now"]
+    files = facts[SWARM_FILES]
+    now = facts[CLOCK]["now"]
     if not _is_native(facts) or not files["is_member"]:
         return
     if files["problem"]:
@@ -110,7 +107,7 @@ def _expired(facts: Facts, days: float) -> Finding:
 
 
 def _address(facts: Facts) -> Iterator[Finding]:
-    files = facts["swarm.files"]
+    files = facts[SWARM_FILES]
     address = files.get("address")
     own_addresses = set()
     for card in facts["net.cards"]["cards"].values():
@@ -132,7 +129,8 @@ def _address(facts: Facts) -> Iterator[Finding]:
 
 def _split(facts: Facts) -> Iterator[Finding]:
     own_id = _subject(facts).get("O", "")
-    recorded_id = facts.maybe("swarm.record").get("swarm_id", "")
+    record = facts.known(SWARM_RECORD) or {}
+    recorded_id = record.get("swarm_id")
     if not _is_native(facts) or not own_id:
         return
     if recorded_id and recorded_id != own_id:
@@ -142,7 +140,7 @@ def _split(facts: Facts) -> Iterator[Finding]:
             fix=("nodeagent plan",),
         )
         return
-    managers = facts.maybe("swarm.managers")
+    managers = facts.known(SWARM_MANAGERS) or {}
     for manager, (_, subject) in sorted(managers.items()):
         managers_swarm = re.search(r"O=([^,]+)", subject)
         if managers_swarm and managers_swarm[1] != own_id:
@@ -156,7 +154,7 @@ def _split(facts: Facts) -> Iterator[Finding]:
 def _role(facts: Facts) -> Iterator[Finding]:
     subject = _subject(facts)
     role = subject.get("OU", "").removeprefix("swarm-")
-    nodes_role = facts["spec"].get("role", "")
+    nodes_role = facts[SPEC].get("role", "")
     role_by_spec = SWARM_ROLES.get(nodes_role, "")
     if not _is_native(facts) or not role or not role_by_spec:
         return
@@ -172,16 +170,16 @@ def _role(facts: Facts) -> Iterator[Finding]:
 
 
 def _state(facts: Facts) -> Iterator[Finding]:
-    """Tell in words what the Engine says of its Swarm."""
+    """Report what the Engine says of its Swarm, which it does without Consul or a leader."""
     if not _is_native(facts):
         return
-    engine = facts["swarm.engine"]
+    engine = facts[SWARM_ENGINE]
     state = engine["state"]
     error = engine["error"]
     evidence: tuple[str, ...] = (f"docker info: Swarm {state}",)
     if error:
         evidence = (*evidence, error)
-    if state == "inactive" and facts["status"].get("ready_s") is None:
+    if state == "inactive" and facts[STATUS].get("ready_s") is None:
         return  # it was in none yet, and ag.status has the reason
     if state == "locked":
         yield broken(
@@ -196,71 +194,48 @@ def _state(facts: Facts) -> Iterator[Finding]:
             fix=("nodeagent apply",),
         )
     elif state != "active" or error:
-        yield _not_active(facts, _explain(error) or f"its state is {state}", evidence)
+        yield _not_active(facts, state, error, evidence)
 
 
-def _explain(error: str) -> str:
-    """Say what an error of the Engine's means; one that is not known stays as it is."""
-    for pattern, meaning in ERRORS:
-        if re.search(pattern, error):
-            return meaning
-    return error
-
-
-def _not_active(facts: Facts, reason: str, evidence: tuple[str, ...]) -> Finding:
-    answers = _answers(facts.maybe("swarm.managers"))
-    cause = f"this node does not take part in its Swarm: {reason}"
-    if answers:
-        answering = len(answers) - len(_silent(answers))
-        cause += f" ({answering} of {len(answers)} managers answer)"
+def _not_active(facts: Facts, state: str, error: str, evidence: tuple[str, ...]) -> Finding:
+    managers = facts.known(SWARM_MANAGERS) or {}
+    silent = _silent_managers(managers)
+    cause = "this node does not take part in its Swarm"
+    if managers:
+        cause += f" ({len(managers) - len(silent)} of {len(managers)} managers answer)"
+    own_words = error.rpartition("desc = ")[2]  # gRPC has its codes before them
+    reason = own_words.partition(". ")[0] or f"its state is {state}"
     return broken(
-        cause=cause[:150],
-        evidence=(*evidence, *_lines(answers)),
-        fix=(RECOVER,) if "leader" in reason else (),
+        cause=f"{cause}: {reason}"[:150].rstrip(" ."),
+        evidence=(*evidence, *silent),
+        fix=(RECOVER,) if "leader" in error else (),
     )
 
 
-def _answers(managers: Mapping[str, list[str]]) -> dict[str, str]:
-    """Return how a connection to each manager goes: `connected`, or why it fails."""
-    answers = {}
-    for manager, (answer, _) in managers.items():
-        answers[manager] = answer
-    return answers
-
-
-def _silent(answers: Mapping[str, str]) -> dict[str, str]:
-    """Return only the managers to which a connection fails."""
-    silent = {}
-    for manager, answer in answers.items():
-        if answer != "connected":
-            silent[manager] = answer
-    return silent
-
-
-def _lines(answers: Mapping[str, str]) -> tuple[str, ...]:
-    managers = sorted(answers)
-    return tuple(f"{manager}: {answers[manager]}" for manager in managers)
+def _silent_managers(managers: Mapping[str, list[str]]) -> list[str]:
+    """Return `10.10.0.11:2377 (refused)` for each manager to which a connection fails."""
+    answers = sorted(managers.items())
+    return [f"{manager} ({answer})" for manager, (answer, _) in answers if answer != "connected"]
 
 
 def _managers(facts: Facts) -> Iterator[Finding]:
-    answers = _answers(facts["swarm.managers"])
-    silent = _silent(answers)
+    managers = facts[SWARM_MANAGERS]
+    silent = _silent_managers(managers)
     if not _is_native(facts) or not silent:
         return
-    is_alone = len(silent) == len(answers)
-    first = min(silent)
+    is_alone = len(silent) == len(managers)
+    count = f"{len(silent)} of {len(managers)}"
     yield Finding(
-        cause=f"{len(silent)} of {len(answers)} of the Swarm's managers do not answer: {first} "
-        f"({silent[first]})",
-        evidence=_lines(silent),
+        cause=f"{count} of the Swarm's managers do not answer: {silent[0]}",
+        evidence=tuple(silent),
         severity="fail" if is_alone else "warn",
         explains=("ag.status", "swarm.nodes") if is_alone else ("swarm.nodes",),
     )
 
 
 def _nodes(facts: Facts) -> Iterator[Finding]:
-    nodes = facts["swarm.nodes"]
-    own_id = facts["swarm.engine"].get("node_id")
+    nodes = facts[SWARM_NODES]
+    own_id = facts[SWARM_ENGINE]["node_id"]
     is_being_updated = find_step(facts, "updates").get("state") == "waiting"
     for node in nodes:
         is_spared = node["id"] == own_id and node["availability"] != "active"
@@ -358,36 +333,23 @@ def _parted(evidence: dict[str, str], effect: str, fix: str) -> Finding:
 
 
 def _containers(facts: Facts) -> Iterator[Finding]:
-    containers: dict[str, JsonObject] = facts["swarm.containers"]
-    needed = {membership.JOIN}
-    if facts["spec"].get("role") == "server":
-        needed.add(membership.MANAGER)
-    for name, container in sorted(containers.items()):
-        if name not in needed:
-            continue
-        if container["status"] == "missing":
-            yield broken(
-                cause=f"the container {name} is not there",
-                fix=("nodeagent apply",),
-            )
-        elif container.get("process") == "T":
+    """The step `swarm` starts them; one that a signal has stopped runs, for its Engine."""
+    for name, container in sorted(facts[SWARM_CONTAINERS].items()):
+        if container.get("process") == "T":
             yield broken(
                 cause=f"{name} is stopped by a signal: it exists but does not answer",
                 evidence=(f"/proc/{container['pid']}/stat: state T",),
                 fix=(f"kill -CONT {int(container['pid'])}",),
             )
-        elif container["status"] != "running":
-            yield broken(
-                cause=f"the container {name} does not run: {container['status']}",
-                evidence=(f"docker inspect {name}: exit {container['exit_code']}",),
-                fix=(f"{DOCKER} start {name}",),
-            )
+    not_running = step_finding(facts, "swarm", r"^(run |start )?container ", ALL, is_broken=True)
+    if not_running:
+        yield not_running
 
 
 def _registered(facts: Facts) -> Iterator[Finding]:
-    record = facts["swarm.record"]
+    record = facts[SWARM_RECORD]
     own_address = facts["net.cards"]["address"]
-    if facts["mode"] != "classic" or "registered" not in record:
+    if facts[MODE] != "classic" or "registered" not in record:
         return
     engines = record["registered"].split()  # ip:port of each
     own_engines = [engine for engine in engines if engine.startswith(f"{own_address}:")]
@@ -395,13 +357,13 @@ def _registered(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(f"{DOCKER} restart {membership.JOIN}",),
+            fix=(f"{SYSTEM_DOCKER} restart {membership.JOIN}",),
         )
     if not record.get("primary"):
         yield Finding(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
-            fix=(f"{DOCKER} restart {membership.MANAGER}",),
+            fix=(f"{SYSTEM_DOCKER} restart {membership.MANAGER}",),
         )
 
 

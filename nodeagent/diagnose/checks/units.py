@@ -14,18 +14,18 @@ from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.diagnose.checks import signatures
-from nodeagent.diagnose.checks.consul_evidence import wake_agent
 from nodeagent.diagnose.checks.engine_questions import directory_for_socket
 from nodeagent.diagnose.facts import since_boot_s
+from nodeagent.diagnose.facts.consul import CONSUL_FILES
+from nodeagent.diagnose.facts.run import CLOCK, SPEC, UNITS
+from nodeagent.diagnose.facts.units import AGENT, PROCESS_STATES, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
+from nodeagent.diagnose.steps import MAX_CAUSE, wake_agent
 from nodeagent.steps.units import unmask
 
 MANY_RESTARTS = 3
 RECENT_S = 60.0  # a unit that has run for longer has stopped failing
 NOT_ENDED = ("active", "reloading", "activating", "deactivating")  # values of ActiveState
-_OWN_DROP_INS = tuple(
-    map(str, (paths.ENGINE_DROP_IN, paths.SYSTEM_ENGINE_DROP_IN, paths.CONSUL_DROP_IN))
-)
 # What an Engine that does not run breaks: all of its checks but eng.cfg.*, on its daemon.json.
 ENGINE = ("eng.[!c]*", "eng.c[!f]*", "swarm.*", "ag.status")
 CONSUL = ("consul.*", "swarm.*", "host.dns", "ag.status")
@@ -51,7 +51,7 @@ def _unit(facts: Facts, unit: str, name: str, explains: tuple[str, ...]) -> Iter
 
 def _trouble(facts: Facts, unit: str, name: str) -> Finding | None:
     """Return why a unit does not do its work; None if it does."""
-    properties = facts["units"].get(unit, {})
+    properties = facts[UNITS].get(unit, {})
     load = properties.get("LoadState", "")
     active = properties.get("ActiveState", "")
     result = properties.get("Result", "")
@@ -86,8 +86,8 @@ def _is_to_start(facts: Facts, unit: str, name: str) -> Finding:
     That is so within any restart. Where it lasts, the job waits for those of other units.
     """
     evidence = (f"systemctl list-jobs: {unit}",)
-    stopped_s = since_boot_s(facts["units"][unit], "StateChange")
-    if float(facts["clock"]["uptime_s"]) - stopped_s < RECENT_S:
+    stopped_s = since_boot_s(facts[UNITS][unit], "StateChange")
+    if facts[CLOCK]["uptime_s"] - stopped_s < RECENT_S:
         cause = f"{name} is stopped, and systemd is about to start it"
         return Finding(cause=cause, evidence=evidence, may_pass=True)
     return Finding(
@@ -99,8 +99,8 @@ def _is_to_start(facts: Facts, unit: str, name: str) -> Finding:
 
 def _idle(facts: Facts, unit: str, name: str) -> Finding | None:
     """Return why a unit does nothing although systemd says that it runs; None if it is well."""
-    properties = facts["units"][unit]
-    if facts["units.processes"].get(unit) == "T":
+    properties = facts[UNITS][unit]
+    if facts[PROCESS_STATES].get(unit) == "T":
         pid = properties["MainPID"]
         return Finding(
             cause=f"{name} is stopped by a signal: it exists but does nothing",
@@ -119,7 +119,7 @@ def _idle(facts: Facts, unit: str, name: str) -> Finding | None:
     is_loop = restarts > MANY_RESTARTS and _has_just_started(facts, properties)
     if not is_loop and not is_starting_again:
         return None
-    if signatures.cause(unit, facts["units.logs"].get(unit, []))[0]:
+    if signatures.cause(unit, facts[UNIT_LOGS].get(unit, []))[0]:
         trouble = _ended(facts, unit, name, f"systemctl show {unit}: {restarts} restarts")
     else:
         trouble = Finding(
@@ -131,7 +131,7 @@ def _idle(facts: Facts, unit: str, name: str) -> Finding | None:
 
 def _has_just_started(facts: Facts, properties: Mapping[str, str]) -> bool:
     """Whether old restarts still matter: systemd goes on counting them while a unit runs well."""
-    uptime_s = float(facts["clock"]["uptime_s"])
+    uptime_s = facts[CLOCK]["uptime_s"]
     started_s = since_boot_s(properties, "ExecMainStart")
     if properties["ActiveState"] != "active":
         return True
@@ -143,38 +143,38 @@ def _ended(facts: Facts, unit: str, name: str, state: str) -> Finding:
 
     `state` is the evidence that it did.
     """
-    properties = facts["units"][unit]
+    properties = facts[UNITS][unit]
     result = properties.get("Result", "")
-    log = facts["units.logs"].get(unit, [])
+    log = facts[UNIT_LOGS].get(unit, [])
     known_cause, line = signatures.cause(unit, log)
     start_again = f"systemctl reset-failed {unit}; systemctl start {unit}"
-    if result == "success" or _was_stopped(unit, properties):
-        known_cause = ""  # what it has complained of did not end it
     if signatures.is_of_systemd(line):
-        drop_ins = [f"drop-in: {path}" for path in _drop_ins(properties)]
         return Finding(
             cause=f"{name} does not run: {known_cause}",
-            evidence=(line, state, *drop_ins),
+            evidence=(line, state),
             fix=(f"systemctl cat {unit}", start_again),
+        )
+    if result in ("", "success") or _was_stopped(unit, properties):
+        return Finding(  # what it has complained of did not end it
+            cause=f"{name} is stopped, and nothing starts it",
+            evidence=(state,),
+            fix=(f"systemctl start {unit}",),
         )
     if known_cause:
         engine_root = facts.maybe("engine.root").get("path", "/var/lib/docker")
         return Finding(
             cause=f"{name} does not run: {known_cause}",
             evidence=(line, state),
-            fix=(*signatures.remedy(line, engine_root, facts["clock"]["now"]), start_again),
-        )
-    if result in ("", "success") or _was_stopped(unit, properties):
-        return Finding(
-            cause=f"{name} is stopped, and nothing starts it",
-            evidence=(state,),
-            fix=(f"systemctl start {unit}",),
+            fix=(*signatures.remedy(line, engine_root, facts[CLOCK]["now"]), start_again),
         )
     status = properties.get("ExecMainStatus", "?")
     ending = RESULTS.get(result, f"exited with status {status}")
+    own_lines = signatures.own_lines(unit, log)
+    if own_lines and result in ("exit-code", "start-limit-hit"):
+        ending += f": {own_lines[-1]}"
     return Finding(
-        cause=f"{name} {ending}",
-        evidence=(state, *log[-3:]),
+        cause=f"{name} {ending}"[:MAX_CAUSE].rstrip(" ."),
+        evidence=(state, *own_lines[-3:]),
         fix=(start_again,),
         # These two say why it ended, the others only how.
         confidence="proved" if result in ("oom-kill", "watchdog") else "possible",
@@ -189,30 +189,18 @@ def _was_stopped(unit: str, properties: Mapping[str, str]) -> bool:
     return unit == paths.CONSUL_UNIT and properties.get("ActiveState") == "failed"
 
 
-def _drop_ins(properties: Mapping[str, str]) -> list[str]:
-    """Return the drop-ins that somebody has added to a unit, in the order in which they are read.
-
-    nodeagent's own are not among them, nor those that came with a package.
-    """
-    drop_ins = []
-    for path in properties.get("DropInPaths", "").split():
-        if path.startswith("/etc/") and path not in _OWN_DROP_INS:
-            drop_ins.append(path)
-    return drop_ins
-
-
 def _consul(facts: Facts) -> Iterator[Finding]:
     """Whether systemd runs Consul; beside a classic Swarm, it is a container.
 
     Where it is started and ends by itself, the checks of Consul's own know more.
     """
-    if facts["spec"].get("runtime") == "container":
+    if facts[SPEC].get("runtime") == "container":
         return
-    properties = facts["units"].get(paths.CONSUL_UNIT, {})
+    properties = facts[UNITS].get(paths.CONSUL_UNIT, {})
     if properties.get("ActiveState") == "activating":
         return
     if properties.get("ConditionResult") == "no":  # a file that it needs is missing
-        if not facts["consul.files"]["config"]["problem"]:  # else consul.config names that
+        if not facts[CONSUL_FILES]["config"]["problem"]:  # else consul.config names that
             yield Finding(
                 cause="Consul's program is not there",
                 evidence=(str(paths.CONSUL_BINARY),),
@@ -225,7 +213,8 @@ def _consul(facts: Facts) -> Iterator[Finding]:
 
 def _system_engine(facts: Facts) -> Iterator[Finding]:
     """Only where it runs Consul; without a spec, nobody can tell."""
-    if facts.maybe("spec").get("runtime") == "container":
+    spec = facts.known(SPEC) or {}
+    if spec.get("runtime") == "container":
         name = "the System Engine, in which Consul runs,"
         yield from _unit(facts, paths.SYSTEM_ENGINE_UNIT, name, CONSUL)
 
@@ -237,8 +226,8 @@ def _docker(facts: Facts) -> Iterator[Finding]:
     """
     unit = paths.ENGINE_UNIT
     socket_unit = paths.ENGINE_SOCKET_UNIT
-    is_socket_masked = facts["units"].get(socket_unit, {}).get("LoadState") == "masked"
-    is_up = facts["units"].get(unit, {}).get("ActiveState") == "active"
+    is_socket_masked = facts[UNITS].get(socket_unit, {}).get("LoadState") == "masked"
+    is_up = facts[UNITS].get(unit, {}).get("ActiveState") == "active"
     if not is_up and facts.maybe("engine.socket").get("state") == "directory":
         yield replace(directory_for_socket(facts), explains=ENGINE, lasts=True)
         return
@@ -251,7 +240,7 @@ def _docker(facts: Facts) -> Iterator[Finding]:
 
 def _containerd(facts: Facts) -> Iterator[Finding]:
     """An Engine that is not told of a containerd starts one of its own, without a unit."""
-    engine = facts["units"].get(paths.ENGINE_UNIT, {})
+    engine = facts[UNITS].get(paths.ENGINE_UNIT, {})
     command = engine.get("ExecStart", "")
     if "containerd.sock" in command:
         explains = ("unit.systemengine", "unit.docker", *ENGINE, "consul.*")
@@ -262,7 +251,7 @@ def _agent(facts: Facts) -> Iterator[Finding]:
     """It must run now, and be enabled: else the next boot leaves the node without one."""
     unit = paths.AGENT_UNIT
     yield from _unit(facts, unit, "the agent", ("ag.*",))
-    properties = facts["units"].get(unit, {})
+    properties = facts[UNITS].get(unit, {})
     is_loaded = properties.get("LoadState") == "loaded"
     if is_loaded and properties.get("UnitFileState") == "disabled":
         yield warning(
@@ -278,7 +267,7 @@ def _network(facts: Facts) -> Iterator[Finding]:
         (paths.DNS_UNIT, "the unit for DNS", ("host.dns", "consul.dns", "eng.dns", "ag.status")),
         (paths.GUARD_UNIT, "the unit that guards the metadata service", ("ag.status",)),
     ):
-        properties = facts["units"].get(unit, {})
+        properties = facts[UNITS].get(unit, {})
         has_failed = properties.get("ActiveState") == "failed"
         if has_failed or properties.get("LoadState") == "masked":
             yield from _unit(facts, unit, name, explains)
@@ -287,11 +276,11 @@ def _network(facts: Facts) -> Iterator[Finding]:
 def _resolved(facts: Facts) -> Iterator[Finding]:
     """systemd-resolved has to run only where the agent or the machine's owner relies on it."""
     unit = "systemd-resolved.service"
-    properties = facts["units"].get(unit, {})
+    properties = facts[UNITS].get(unit, {})
     active = properties.get("ActiveState")
-    is_used = facts.maybe("agent").get("uses_resolved")
+    agent = facts.known(AGENT) or {}
     is_enabled = properties.get("UnitFileState") == "enabled"
-    if is_used or is_enabled or active in ("active", "failed"):
+    if agent.get("uses_resolved") or is_enabled or active in ("active", "failed"):
         explains = ("host.dns", "consul.dns", "eng.dns")
         yield from _unit(facts, unit, "systemd-resolved", explains)
 
@@ -299,7 +288,7 @@ def _resolved(facts: Facts) -> Iterator[Finding]:
 def _reload(facts: Facts) -> Iterator[Finding]:
     """Until systemd reads a changed unit again, a restart uses the old one."""
     changed = []
-    for unit, properties in sorted(facts["units"].items()):
+    for unit, properties in sorted(facts[UNITS].items()):
         if properties["NeedDaemonReload"] == "yes":
             changed.append(unit)
     if changed:

@@ -1,81 +1,70 @@
 """Consul on this node as it is: its container or unit, its files, its log.
 
-What Consul itself answers is in peers.py. No source here gives a key or a token away: keys become
-digests, which can be compared, and tokens are only compared.
+What Consul itself answers is in peers.py. Whether its files say what they should is for the steps
+`secrets` and `consul` to tell.
 """
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from datetime import datetime
-from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_json, as_object
+from nodeagent.diagnose.facts import Context, Source, as_object
+from nodeagent.diagnose.facts.units import Process, process
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api, consul_log, json_text
 from nodeagent.machine.consul_api import section
-from nodeagent.machine.model import JsonObject, short_name
 from nodeagent.machine.probes import Probes
-from nodeagent.spec.address import cluster_address
-from nodeagent.steps.consul_config import foreign_keys, render
 
 MOST_ENTRIES = 60  # of the log
 MOST_TIMES = 5  # of each entry
 _NEVER = "0001-01-01T00:00:00Z"  # as Go and Docker write a time that is not set
 
-# Keys of the configuration whose values are compared with what the agent would write now. Others
-# may rightly be older: see `render_for` in steps/consul_config.py.
-_COMPARED = (
-    "datacenter",
-    "domain",
-    "node_name",
-    "server",
-    "client_addr",
-    "data_dir",
-    "verify_incoming",
-    "verify_outgoing",
-    "verify_server_hostname",
-    "ca_file",
-    "cert_file",
-    "key_file",
-    "acl",
-    "bind_addr",
-    "advertise_addr",
-    "retry_join",
-)
-
 LogLine = tuple[float, str]  # when it was logged, in s since 1970, and the line
 
 
-@dataclass(frozen=True)
-class _JsonFile:
-    """A file that should hold a JSON object."""
+class ConsulStatus(TypedDict, total=False):
+    """How Consul's container or unit stands."""
 
-    values: JsonObject = field(default_factory=dict)
-    problem: str = ""  # what is wrong with it, to follow its name in a sentence
-
-
-@dataclass(frozen=True)
-class _PemFile:
-    """A file that should hold certificates."""
-
-    text: str = ""
-    certificates: tuple[JsonObject, ...] = ()  # as Probes.certificates has them
-    problem: str = ""  # a sentence that names the file
+    kind: str  # container | unit
+    engine: str  # why the System Engine does not answer; then nothing else is known
+    status: str  # `running`, `absent`, `lost`, or what else the Engine or systemd calls it
+    exit_code: int
+    restarts: int
+    age_s: int  # since the container's last start
+    is_oom: bool
+    error: str
+    holders: dict[str, Process]  # other programs on Consul's ports, by port
 
 
-@dataclass(frozen=True)
-class _Log:
-    """The end of Consul's log."""
+class OwnCertificate(TypedDict):
+    not_before: float  # in s since 1970
+    not_after: float
+    has_key: bool
 
-    path: str = ""  # "" for the journal
-    is_up: bool = False  # Consul runs, so that its last line may be old
-    lines: tuple[LogLine, ...] = ()  # the oldest first
+
+class ConsulFiles(TypedDict):
+    config: dict[str, str]  # `problem`: why consul.json is of no use, to follow its name; or ""
+    keys_since: float  # when keys.json was written, in s since 1970
+    certificate: OwnCertificate | None
+
+
+class LogEntry(TypedDict):
+    """A warning or an error, however often it was logged."""
+
+    text: str
+    count: int
+    at: float  # when last, in s since 1970
+    times: list[int]  # the last MOST_TIMES
+
+
+class ConsulLog(TypedDict, total=False):
+    path: str  # "" for the journal
+    is_up: bool  # Consul runs, so that its last line may be old
+    last: float  # when that line was logged
+    entries: list[LogEntry]  # the latest last
 
 
 # -- the container or the unit
@@ -87,29 +76,26 @@ def _runs_as_unit(context: Context) -> bool:
     return spec is not None and spec.consul.runtime != "container"
 
 
-def _status(context: Context) -> JsonObject:
-    """How Consul's container or unit stands, its process, and who has its ports instead of it."""
+def _status(context: Context) -> ConsulStatus:
     if _runs_as_unit(context):
         return _unit_status(context)
     return _container_status(context)
 
 
-def _unit_status(context: Context) -> JsonObject:
+def _unit_status(context: Context) -> ConsulStatus:
     unit = context.units.get(paths.CONSUL_UNIT, {})
     state = unit.get("ActiveState", "absent")
     is_up = state == "active"
-    pid = int(unit.get("MainPID") or 0)
     return {
         "kind": "unit",
         "status": "running" if is_up else state,
         "exit_code": int(unit.get("ExecMainStatus") or 0),
         "restarts": int(unit.get("NRestarts") or 0),
         "holders": {} if is_up else _port_holders(context.probes),
-        **process(context.probes, pid),
     }
 
 
-def _container_status(context: Context) -> JsonObject:
+def _container_status(context: Context) -> ConsulStatus:
     """Ask the System Engine for the container. Raises HostError where that Engine does not run."""
     if not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         raise HostError("see", "Consul's container", f"{paths.SYSTEM_ENGINE_UNIT} is not active")
@@ -131,9 +117,8 @@ def _container_status(context: Context) -> JsonObject:
     started_at = _time(state.get("StartedAt") or _NEVER)
     now = context.probes.clock()["now"]
     pid = int(state.get("Pid") or 0)
-    found_process = process(context.probes, pid)
     status = state["Status"]
-    if status == "running" and pid and not found_process["state"]:
+    if status == "running" and pid and not process(context, pid)["state"]:
         status = "lost"  # as the adapter of that Engine calls it
     is_well = status == "running" and not restarts
     return {
@@ -145,32 +130,12 @@ def _container_status(context: Context) -> JsonObject:
         "is_oom": bool(state.get("OOMKilled")),
         "error": state.get("Error", ""),
         "holders": {} if is_well else _port_holders(context.probes),
-        **found_process,
     }
 
 
-def process(probes: Probes, pid: int) -> JsonObject:
-    """Return pid, state and ticks of a process, as proc(5) has them; state "" where there is none.
-
-    The state is R, S, D (it waits for a disk), T (it is stopped) or Z. The ticks are those of CPU
-    that it has used, by itself and in the kernel, a hundred in a second.
-    """
-    stat = probes.read(f"/proc/{pid}/stat") if pid else None
-    if not stat:
-        return {"pid": pid, "state": "", "ticks": 0}
-    fields = stat.rpartition(")")[2].split()  # what comes before is the program's name
-    user_ticks = int(fields[11])
-    system_ticks = int(fields[12])
-    return {
-        "pid": pid,
-        "state": fields[0],
-        "ticks": user_ticks + system_ticks,
-    }
-
-
-def _port_holders(probes: Probes) -> dict[str, JsonObject]:
+def _port_holders(probes: Probes) -> dict[str, Process]:
     """Who has the ports that Consul needs, where it may be another program."""
-    holders = {}
+    holders: dict[str, Process] = {}
     for listener in probes.listeners():
         port = listener["port"]
         program = listener["program"]
@@ -182,163 +147,52 @@ def _port_holders(probes: Probes) -> dict[str, JsonObject]:
 # -- its files
 
 
-def _files(context: Context) -> JsonObject:
-    """Configuration, tokens, keys and certificates, as they lie on the disk; keys as digests."""
-    probes = context.probes
-    config = _read_json(probes, paths.CONSUL_CONFIG)
-    tokens = _read_json(probes, paths.CONSUL_TOKENS)
-    keys = _read_json(probes, paths.CONSUL_KEYS)
-    gossip_key = keys.values.get("encrypt") or config.values.get("encrypt")
-    keys_file = probes.stat(str(paths.CONSUL_KEYS))
-    tokens_in_keys = section(keys.values, "acl", "tokens")
-    recovery_token = tokens_in_keys.get("agent_master")
+def _files(context: Context) -> ConsulFiles:
+    keys_file = context.probes.stat(str(paths.CONSUL_KEYS))
     return {
-        "config": {
-            "problem": config.problem,
-            "values": _compared(config.values),
-            "strange": foreign_keys(config.values),
-        },
-        "wanted": _rendered(context),
-        "here": _machine_addresses(context),
-        "keys": keys.problem or _strange_key(keys.values),
+        "config": {"problem": _config_problem(context.probes)},
         "keys_since": keys_file.mtime_s if keys_file else 0.0,
-        "tokens": {
-            "problem": tokens.problem,
-            "is_recovery_current": tokens.values.get("recovery") == recovery_token,
-        },
-        "gossip": _digest(gossip_key),
-        "keyring": _keyring_digests(probes),
-        **_certificates(probes),
+        "certificate": _certificate(context),
     }
 
 
-def _strange_key(keys: JsonObject) -> str:
-    """Return what is wrong with the keys of keys.json; Consul ends over an unknown one."""
-    for name in keys:
-        if name not in ("encrypt", "acl"):
-            return f"has the key {name!r}, which the agent does not write"
-    return ""
-
-
-def _machine_addresses(context: Context) -> list[str]:
-    """Every IPv4 address of this machine, without its prefix length."""
-    addresses = [interface.address for interface in context.addresses]
-    return [address.partition("/")[0] for address in addresses]
-
-
-def _keyring_digests(probes: Probes) -> list[str] | None:
-    """The gossip keys that Consul keeps itself, the one in use first; None where it has none."""
-    text = probes.read(str(paths.CONSUL_KEYRING))
-    keyring = as_json(text)
-    if not isinstance(keyring, list):
-        return None
-    return [_digest(key) for key in keyring]
-
-
-def _compared(config: JsonObject) -> JsonObject:
-    """Return what is compared, without tokens: a cloud's auto-join strings hold one, too."""
-    values = {key: config[key] for key in _COMPARED if key in config}
-    joins = values.get("retry_join")
-    if isinstance(joins, list):
-        values["retry_join"] = [join for join in joins if "provider=" not in str(join)]
-    acl = values.get("acl")
-    if isinstance(acl, dict) and "tokens" in acl:
-        values["acl"] = {**acl, "tokens": "[redacted]"}
-    return values
-
-
-def _rendered(context: Context) -> JsonObject:
-    """What the agent would write, where that follows from the spec; {} without a spec."""
-    if context.spec is None:
-        return {}
+def _config_problem(probes: Probes) -> str:
     try:
-        address = cluster_address(context.spec.address, context.addresses)
-    except HostError:  # `host.net.address` says so
-        address = ""
-    hostname = short_name(context.probes.hostname())
-    config = render(context.spec, address, hostname)
-    values = _compared(json_text.parse(config))
-    if not address:
-        for key in ("bind_addr", "advertise_addr", "retry_join"):
-            values.pop(key, None)
-    return values
-
-
-def _certificates(probes: Probes) -> JsonObject:
-    """Consul's own certificate and the CAs that it trusts; or what is wrong with their files."""
-    authorities = _read_pem(probes, paths.CONSUL_AUTHORITIES)
-    own = _read_pem(probes, paths.CONSUL_CERTIFICATE)
-    certificate = None
-    if authorities.certificates and own.certificates:
-        relations = probes.pairs(own.text, authorities.text)
-        certificate = {**own.certificates[0], **relations}
-    return {
-        "authorities": list(authorities.certificates),
-        "certificate": certificate,
-        "tls_problem": authorities.problem or own.problem,
-    }
-
-
-def _read_pem(probes: Probes, path: Path) -> _PemFile:
-    try:
-        text = probes.read(str(path))
+        text = probes.read(str(paths.CONSUL_CONFIG))
+        if text is None:
+            return "is not there"
+        config = json_text.parse(text)
     except HostError as error:
-        return _PemFile(problem=f"{path} cannot be read: {error.cause}")
-    if text is None:
-        return _PemFile(problem=f"{path} is not there")
-    certificates: list[JsonObject] = []
-    if text:
-        with contextlib.suppress(HostError):
-            certificates = probes.certificates(text)
-    if not certificates:
-        return _PemFile(problem=f"{path} holds no certificate")
-    return _PemFile(text, tuple(certificates))
-
-
-def _read_json(probes: Probes, path: Path) -> _JsonFile:
-    try:
-        text = probes.read(str(path))
-    except HostError as error:
-        return _JsonFile(problem=f"cannot be read: {error.cause}")
-    if text is None:
-        return _JsonFile(problem="is not there")
-    if not text.strip():
-        return _JsonFile(problem="is empty")
-    try:
-        values = json_text.parse(text)
+        return f"cannot be read: {error.cause}"
     except ValueError as error:
-        return _JsonFile(problem=f"is not JSON: {error}")
-    if not isinstance(values, dict):
-        return _JsonFile(problem="is not a JSON object")
-    return _JsonFile(values)
+        return f"is not JSON: {error}"
+    return "" if isinstance(config, dict) else "is not a JSON object"
 
 
-def _digest(key: Any) -> str:
-    """Return eight digits by which a key can be compared; "" for none."""
-    if not key:
-        return ""
-    digest = hashlib.sha256(str(key).encode())
-    return digest.hexdigest()[:8]
+def _certificate(context: Context) -> OwnCertificate | None:
+    """None where there is none that can be read, which the step `secrets` says."""
+    try:
+        pem = context.text(paths.CONSUL_CERTIFICATE)
+        if not pem:
+            return None
+        certificate = context.probes.certificates(pem)[0]
+        return {
+            "not_before": certificate["not_before"],
+            "not_after": certificate["not_after"],
+            "has_key": context.probes.pairs(pem, pem)["has_key"],
+        }
+    except HostError:
+        return None
 
 
 # -- its log
 
 
-def _log(context: Context) -> JsonObject:
-    """Warnings and errors at the end of Consul's log, each once, with when it was last said."""
-    log = _journal(context) if _runs_as_unit(context) else _container_log(context)
-    last_logged_at: float = 0
-    if log.lines:
-        last_logged_at, _ = log.lines[-1]
-    return {
-        "path": log.path,
-        "entries": _entries(log.lines),
-        "last": last_logged_at,
-        "is_up": log.is_up,
-    }
+def _log(context: Context) -> ConsulLog:
+    return _journal(context) if _runs_as_unit(context) else _container_log(context)
 
 
-def _journal(context: Context) -> _Log:
+def _journal(context: Context) -> ConsulLog:
     """Read Consul's part of the journal: `1795487561.250000 server1 consul[70]: MESSAGE`."""
     journal = context.journal("-u", paths.CONSUL_UNIT, lines=300, form="short-unix")
     lines = []
@@ -347,11 +201,10 @@ def _journal(context: Context) -> _Log:
         if logged_at.replace(".", "", 1).isdigit():
             message = rest.partition("]: ")[2]
             lines.append((float(logged_at), message))
-    is_up = context.is_active(paths.CONSUL_UNIT)
-    return _Log(is_up=is_up, lines=tuple(lines))
+    return _summary(lines, "", is_up=context.is_active(paths.CONSUL_UNIT))
 
 
-def _container_log(context: Context) -> _Log:
+def _container_log(context: Context) -> ConsulLog:
     """Read the log file that the System Engine keeps of the container.
 
     The file itself is read, so that there is a log when that Engine does not answer.
@@ -370,14 +223,14 @@ def _container_log(context: Context) -> _Log:
                 logged_at = _time(row["time"])
                 lines.append((logged_at, row["log"]))
         state = section(container, "State")
-        is_up = bool(state.get("Running"))
-        return _Log(path, is_up, tuple(lines))
-    return _Log()
+        return _summary(lines, path, is_up=bool(state.get("Running")))
+    return _summary([], "", is_up=False)
 
 
-def _entries(lines: Iterable[LogLine]) -> list[JsonObject]:
-    """Each warning or error once, with how often and when it was logged; the latest last."""
-    entries: dict[str, JsonObject] = {}
+def _summary(lines: Iterable[LogLine], path: str, *, is_up: bool) -> ConsulLog:
+    """Return each warning or error of these lines once, with how often and when it was logged."""
+    entries: dict[str, LogEntry] = {}
+    logged_at = 0.0
     for logged_at, line in lines:
         if not consul_log.is_trouble(line):
             continue
@@ -390,7 +243,8 @@ def _entries(lines: Iterable[LogLine]) -> list[JsonObject]:
             "count": earlier["count"] + 1 if earlier else 1,
             "times": [*earlier_times, round(logged_at)][-MOST_TIMES:],
         }
-    return list(entries.values())[-MOST_ENTRIES:]
+    latest = list(entries.values())[-MOST_ENTRIES:]
+    return {"path": path, "is_up": is_up, "last": logged_at, "entries": latest}
 
 
 def _time(text: str) -> float:
@@ -398,8 +252,7 @@ def _time(text: str) -> float:
     return datetime.fromisoformat(f"{text[:19]}+00:00").timestamp()
 
 
-SOURCES = (
-    Source("consul.status", _status),
-    Source("consul.files", _files),
-    Source("consul.log", _log),
-)
+CONSUL_STATUS = Source("consul.status", _status)
+CONSUL_FILES = Source("consul.files", _files)
+CONSUL_LOG = Source("consul.log", _log)
+SOURCES = (CONSUL_STATUS, CONSUL_FILES, CONSUL_LOG)

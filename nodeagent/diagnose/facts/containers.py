@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.discovery.published import offer_of
 from nodeagent.machine.containers import FILE, read
-from nodeagent.machine.model import JsonObject
 
 
-def _containers(context: Context) -> JsonObject:
-    """Return the services by their ids, and for how long no container has come or gone.
+class Offers(TypedDict, total=False):
+    """What the containers offer; empty where the spec has no services."""
 
-    `complaints` are about settings that the agent does not follow.
+    services: dict[str, str]  # names by id
+    complaints: list[str]  # about settings that the agent does not follow
+    unchanged_s: float  # for how long no container has come or gone
 
-    The agent hears of a change in the same moment as this, and needs a little longer.
-    """
+
+def _offers(context: Context) -> Offers:
+    """The agent hears of a change in the same moment as this, and needs a little longer."""
     if context.spec is None or context.spec.services == "off":
         return {}
     probes = context.probes
@@ -43,4 +47,5 @@ def _containers(context: Context) -> JsonObject:
     }
 
 
-SOURCES = (Source("containers", _containers),)
+OFFERS = Source("containers", _offers)
+SOURCES = (OFFERS,)

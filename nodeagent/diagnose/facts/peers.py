@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import re
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_json, as_object
-from nodeagent.diagnose.facts.consul import process
+from nodeagent.diagnose.facts.units import Process, process
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api
 from nodeagent.machine.consul_api import dns_place, section
@@ -32,13 +31,71 @@ HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
 _MAX_TEXT = 160  # characters of an error or of a check's output
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # who listens there gets local calls
 
-# What is asked without a leader: the fact's name, the path, and for how many seconds to wait.
-_QUESTIONS = (
-    ("self", "agent/self", 0.3),
-    ("members", "agent/members", 0.3),
-    ("leader", "status/leader", 0.5),  # a worker asks a server
-    ("peers", "status/peers", 0.3),
-)
+
+class Member(TypedDict):
+    """A node, as gossip has it."""
+
+    name: str
+    address: str
+    status: str  # alive | leaving | left | failed
+    is_server: bool
+    id: str
+    version: str
+    expect: str  # how many servers it waits for before the cluster begins
+    is_bootstrap: bool  # it would begin a cluster alone
+
+
+class RaftRow(TypedDict):
+    id: str
+    address: str
+    is_voter: bool
+
+
+class OwnConsul(TypedDict, total=False):
+    """What Consul says of itself."""
+
+    datacenter: str
+    node_name: str
+    server: bool
+    address: str
+    expect: int
+    raft: list[RaftRow]  # on a server
+
+
+class ConsulAgent(TypedDict, total=False):
+    """What Consul answers without a leader; None for a question that it has not answered."""
+
+    http: str  # `ok`, `foreign` (another program), or why nobody answers: `timeout`, `refused`, …
+    listener: Process  # who has the port, where it is not `ok`
+    errors: dict[str, str]  # why there is no answer, by the keys below
+    self: OwnConsul | None
+    members: list[Member] | None
+    leader: str
+    peers: list[str] | None  # raft's servers, each ip:port
+    names: dict[str, str]  # of these by address, where there is no leader
+
+
+class ServerHealth(TypedDict):
+    name: str
+    is_healthy: bool
+    is_voter: bool
+    last_contact: str
+    serf: str
+
+
+class Autopilot(TypedDict):
+    tolerance: int  # how many servers may fail
+    servers: list[ServerHealth]
+
+
+class ConsulLed(TypedDict, total=False):
+    """What Consul answers where there is a leader; else empty."""
+
+    token: str  # why it refuses this node's token; "" if it does not
+    autopilot: Autopilot  # on a server
+    services: dict[str, dict[str, str]]  # the agent's own, by id: `status` and `output` of checks
+    containers: list[str]  # ids of the containers' services
+    nodes: list[dict[str, str]]  # of the catalogue: `name`, `cluster`, and nodeagent's `version`
 
 
 class Asker:
@@ -85,60 +142,41 @@ class Asker:
 # -- consul.agent: what needs no leader
 
 
-@dataclass(frozen=True)
-class _Front:
-    """What came of a call to Consul's port."""
-
-    http: str  # `ok`, or why there was no answer: `timeout`, `refused`, …
-    page: str = ""
-    listener: JsonObject = field(default_factory=dict)  # who took the call and did not answer
-
-
-def _agent(context: Context) -> JsonObject:
-    """What Consul answers without a leader: who it is, whom it sees, who votes."""
-    front = _front(context.probes)
-    if front.http != "ok":
-        return {"http": front.http, "listener": front.listener}
-    if not consul_api.is_consul_page(front.page):
-        listener = _listener(context.probes, paths.CONSUL_HTTP_PORT)
-        return {"http": "foreign", "listener": listener}
+def _agent(context: Context) -> ConsulAgent:
+    silence = _why_no_consul(context)
+    if silence:
+        return silence
     asker = Asker(context.probes)
-    answers: JsonObject = {"peers": None}
     errors: dict[str, str] = {}
-    for name, path, timeout_s in _QUESTIONS:
+
+    def ask(name: str, path: str, timeout_s: float = 0.3) -> Any:
         answer, error = asker.ask(path, "recovery", timeout_s)
-        answers[name] = answer
         if error:
             errors[name] = error
-        if name == "leader" and error == "timeout":
-            break  # a worker would ask the same server for its peers
-    own = answers["self"]
-    members = answers["members"]
-    if members is not None:
-        members = [_member(entry) for entry in members]
+        return answer
+
+    own = ask("self", "agent/self")
+    members = ask("members", "agent/members")
+    leader = ask("leader", "status/leader", 0.5)  # a worker asks a server
+    # A worker would ask the same server for its peers.
+    peers = None if errors.get("leader") == "timeout" else ask("peers", "status/peers")
+    own_consul = _own_consul(own) if own else None
     return {
         "http": "ok",
         "errors": errors,
-        "self": _self(own) if own else None,
-        "members": members,
-        "leader": answers["leader"] or "",
-        "peers": answers["peers"],
-        "names": _names_without_leader(context, answers),
+        "self": own_consul,
+        "members": None if members is None else [_member(entry) for entry in members],
+        "leader": leader or "",
+        "peers": peers,
+        "names": _voter_names(context, own_consul["raft"]) if own_consul and not leader else {},
     }
 
 
-def _names_without_leader(context: Context, answers: JsonObject) -> dict[str, str]:
-    """Names of the servers by address: gossip may not know all of them any more.
-
-    With a leader nobody needs them.
-    """
-    if answers["leader"] or not answers["self"]:
-        return {}
-    raft_stats = consul_api.raft_stats(answers["self"])
-    servers = consul_api.raft_servers(raft_stats)
+def _voter_names(context: Context, servers: list[RaftRow]) -> dict[str, str]:
+    """Names of raft's servers by address: gossip may not know all of them any more."""
     with contextlib.suppress(HostError, PermissionError):
         return voter_names.by_address(
-            {server.id: server.address for server in servers},
+            {server["id"]: server["address"] for server in servers},
             record=context.text(paths.VOTER_NAMES),
             gossip=context.text(paths.CONSUL_MEMBERS),
             members={},
@@ -146,71 +184,57 @@ def _names_without_leader(context: Context, answers: JsonObject) -> dict[str, st
     return {}
 
 
-def _front(probes: Probes) -> _Front:
-    """Ask for Consul's first page; where nothing is answered, see who listens there.
+def _why_no_consul(context: Context) -> ConsulAgent:
+    """Ask for Consul's first page; return {} if it comes, else what happens and who listens there.
 
     What gives no answer is asked twice: a busy machine is no Consul that hangs.
     """
-    listener: JsonObject = {}
+    probes = context.probes
+    listener: Process = {}
     for timeout_s in (0.4, 0.3):
         began_s = probes.clock()["uptime_s"]
         ticks_before = listener.get("ticks", 0)
         try:
-            answer = probes.get(f"{HTTP}/", timeout_s=timeout_s)
-            return _Front("ok", str(answer.body))
+            page = probes.get(f"{HTTP}/", timeout_s=timeout_s).body
         except HostError as error:
             if error.cause != "timeout":
-                return _Front(error.cause)
-        listener = _listener(probes, paths.CONSUL_HTTP_PORT)
-    if not listener:
-        return _Front("timeout")
-    ended_s = probes.clock()["uptime_s"]
-    took_s = max(ended_s - began_s, 0.05)
-    ticks = listener["ticks"] - ticks_before
-    # 100 ticks in a second, as on every Linux machine: percent of one CPU.
-    listener["busy_percent"] = round(ticks / took_s)
-    return _Front("timeout", listener=listener)
-
-
-def _listener(probes: Probes, port: int) -> JsonObject:
-    """Who listens on a TCP port here."""
-    for listener in probes.listeners():
-        if listener["protocol"] != "tcp" or listener["port"] != port:
+                return {"http": error.cause, "listener": {}}
+            listener = _http_listener(context)
             continue
-        if listener["address"] in _LOCAL_ADDRESSES:
-            return {
-                "program": listener["program"],
-                **process(probes, listener["pid"]),
-            }
+        if consul_api.is_consul_page(str(page)):
+            return {}
+        return {"http": "foreign", "listener": _http_listener(context)}
+    if listener:
+        took_s = max(probes.clock()["uptime_s"] - began_s, 0.05)
+        listener["busy_percent"] = round((listener["ticks"] - ticks_before) / took_s)
+    return {"http": "timeout", "listener": listener}
+
+
+def _http_listener(context: Context) -> Process:
+    for listener in context.probes.listeners():
+        is_http = listener["protocol"] == "tcp" and listener["port"] == paths.CONSUL_HTTP_PORT
+        if is_http and listener["address"] in _LOCAL_ADDRESSES:
+            return {"program": listener["program"], **process(context, listener["pid"])}
     return {}
 
 
-def _self(answer: JsonObject) -> JsonObject:
-    """What Consul says of itself, and on a server the configuration of raft."""
+def _own_consul(answer: JsonObject) -> OwnConsul:
     config = section(answer, "Config")
-    debug_config = section(answer, "DebugConfig")
-    member = section(answer, "Member")
-    raft_stats = consul_api.raft_stats(answer)
-    raft_servers = consul_api.raft_servers(raft_stats)
+    servers = consul_api.raft_servers(consul_api.raft_stats(answer))
     return {
         "datacenter": config.get("Datacenter", ""),
         "node_name": config.get("NodeName", ""),
         "server": bool(config.get("Server")),
-        "address": member.get("Addr", ""),
-        "expect": debug_config.get("BootstrapExpect", 0),
-        "raft": [_raft_server(server) for server in raft_servers],
+        "address": section(answer, "Member").get("Addr", ""),
+        "expect": section(answer, "DebugConfig").get("BootstrapExpect", 0),
+        "raft": [
+            RaftRow(id=server.id, address=server.address, is_voter=server.is_voter)
+            for server in servers
+        ],
     }
 
 
-def _raft_server(server: consul_api.RaftServer) -> JsonObject:
-    return {
-        "is_voter": server.is_voter,
-        "id": server.id,
-        "address": server.address,
-    }
-
-
-def _member(entry: JsonObject) -> JsonObject:
+def _member(entry: JsonObject) -> Member:
     member = consul_api.member_of(entry)
     tags = section(entry, "Tags")
     return {
@@ -220,30 +244,29 @@ def _member(entry: JsonObject) -> JsonObject:
         "is_server": member.server,
         "id": member.node_id,
         "version": member.version,
-        "expect": tags.get("expect", ""),  # how many servers it waits for before the cluster begins
-        "is_bootstrap": tags.get("bootstrap") == "1",  # it would begin a cluster alone
+        "expect": tags.get("expect", ""),
+        "is_bootstrap": tags.get("bootstrap") == "1",
     }
 
 
 # -- consul.led: what a leader answers
 
 
-def _led(context: Context) -> JsonObject:
-    """What Consul answers where there is a leader: asked without one, it is silent for 7 s."""
+def _led(context: Context) -> ConsulLed:
+    """Asked without a leader, Consul is silent for 7 s."""
     asker = Asker(context.probes)
     leader, _ = asker.ask("status/leader")
     if not leader:
         return {}
-    token, reason = asker.ask("acl/token/self")
-    facts: JsonObject = {"leader": leader, "token": reason}
+    _, reason = asker.ask("acl/token/self")
+    facts: ConsulLed = {"token": reason}
     if reason == "timeout":
         return facts
-    policies = token.get("Policies") if token else None
-    facts["policies"] = [policy["Name"] for policy in policies or ()]
     if context.spec is not None and context.spec.is_server:
         health, _ = asker.ask("operator/autopilot/health")
         if isinstance(health, dict):
-            facts["autopilot"] = _autopilot(health)
+            servers = [_server_health(server) for server in health.get("Servers") or ()]
+            facts["autopilot"] = {"tolerance": health["FailureTolerance"], "servers": servers}
     services, reason = asker.ask("agent/services")
     checks, _ = asker.ask("agent/checks")
     if not reason:
@@ -278,36 +301,26 @@ def _node(entry: JsonObject) -> dict[str, str]:
     meta = section(entry, "ServiceMeta")
     return {
         "name": entry["Node"],
-        "address": entry["Address"],
         "cluster": meta.get("cluster", ""),
         "version": meta.get("version", ""),
-        "swarm_node": meta.get("swarm_node", ""),
     }
 
 
-def _autopilot(health: JsonObject) -> JsonObject:
-    servers = health.get("Servers") or ()
+def _server_health(server: JsonObject) -> ServerHealth:
     return {
-        "tolerance": health["FailureTolerance"],
-        "servers": [_server_health(server) for server in servers],
-    }
-
-
-def _server_health(server: JsonObject) -> JsonObject:
-    return {
-        "name": server.get("Name"),
-        "is_healthy": server.get("Healthy"),
-        "is_voter": server.get("Voter"),
-        "last_contact": server.get("LastContact"),
-        "serf": server.get("SerfStatus"),
+        "name": server.get("Name", ""),
+        "is_healthy": bool(server.get("Healthy")),
+        "is_voter": bool(server.get("Voter")),
+        "last_contact": server.get("LastContact", ""),
+        "serf": server.get("SerfStatus", ""),
     }
 
 
 # -- consul.dns and consul.ingress: who is reached at Consul's ports
 
 
-def _dns(context: Context) -> JsonObject:
-    """What Consul's DNS says of its own servers, where its configuration has it listen."""
+def _dns(context: Context) -> dict[str, str]:
+    """The `answer` of Consul's DNS to the `name` of its servers, at the `place` that it has."""
     config = as_object(context.text(paths.CONSUL_CONFIG))
     address, port = dns_place(config)
     domain = context.spec.domain if context.spec else "consul"
@@ -348,9 +361,8 @@ def _ingress(context: Context) -> dict[str, str]:
     return names
 
 
-SOURCES = (
-    Source("consul.agent", _agent),
-    Source("consul.led", _led),
-    Source("consul.dns", _dns),
-    Source("consul.ingress", _ingress),
-)
+CONSUL_AGENT = Source("consul.agent", _agent)
+CONSUL_LED = Source("consul.led", _led)
+CONSUL_DNS = Source("consul.dns", _dns)
+CONSUL_INGRESS = Source("consul.ingress", _ingress)
+SOURCES = (CONSUL_AGENT, CONSUL_LED, CONSUL_DNS, CONSUL_INGRESS)

@@ -8,11 +8,11 @@ broken node looks well; if it stops too early, a node that boots slowly looks br
 from __future__ import annotations
 
 import re
+from typing import TypedDict, cast
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Properties, Source, as_object, since_boot_s
 from nodeagent.errors import HostError, SpecError
-from nodeagent.machine.model import JsonObject
 
 # Units that a node needs, and that take a while to start.
 SLOW_UNITS = (
@@ -28,8 +28,48 @@ SETTLING_S = 20.0  # once it is ready: Consul looks at its services every 10 s
 CLOUD_INIT_S = 600.0  # to install what user-data asks for, from slow mirrors
 
 
-def _spec(context: Context) -> JsonObject:
-    """Return what checks need of the spec, or only `problem`: why it cannot be used."""
+class SpecFacts(TypedDict, total=False):
+    """What checks need of the spec, by its own keys; or only `problem`."""
+
+    problem: str  # why it cannot be used; "" if it can
+    cluster: str
+    role: str
+    servers: int
+    join: list[str]
+    domain: str
+    datacenter: str
+    runtime: str  # of Consul
+    mode: str  # of the Swarm
+    is_secured: bool
+    muted: list[str]
+
+
+class AgentStatus(TypedDict, total=False):
+    """The part of the agent's last status (agent/status.py) that checks read."""
+
+    state: str
+    sentence: str
+    paused: str  # since when, by whom and why
+    began: float  # in s since 1970, as `updated` is
+    updated: float
+    ready_s: float | None  # how long it took; None: it has not been ready yet
+    steps: dict[str, dict[str, str]]
+
+
+class Clock(TypedDict):
+    """The machine's times: see Probes.clock."""
+
+    now: float
+    up_s: float
+    uptime_s: float
+
+
+class Progress(TypedDict):
+    is_coming_up: bool  # what settles by itself is nobody's fault meanwhile
+    waits_for: str  # "" for nothing
+
+
+def _spec(context: Context) -> SpecFacts:
     if not context.has(paths.SPEC):
         return {"problem": f"{paths.SPEC} is not there"}
     try:
@@ -53,20 +93,23 @@ def _spec(context: Context) -> JsonObject:
     }
 
 
-def _status(context: Context) -> JsonObject:
+def _status(context: Context) -> AgentStatus:
     """Return the agent's last status since boot; {} if it has written none."""
-    return as_object(context.text(paths.STATUS))
+    return cast("AgentStatus", as_object(context.text(paths.STATUS)))
 
 
-def _progress(context: Context) -> JsonObject:
-    """Return `is_coming_up`, and `waits_for`: what the node waits for, "" for nothing.
+def _clock(context: Context) -> Clock:
+    return cast("Clock", context.probes.clock())
 
-    While a node is coming up, what settles by itself is nobody's fault. It can also wait without
-    coming up: an agent that has been at it for long, on a node that was ready before. Then the
-    verdict names what it waits for, but blames what is wrong.
+
+def _progress(context: Context) -> Progress:
+    """Return whether the node is coming up, and what it waits for.
+
+    It can also wait without coming up: an agent that has been at it for long, on a node that was
+    ready before. Then the verdict names what it waits for, but blames what is wrong.
     """
     status = _status(context)
-    clock = context.probes.clock()
+    clock = _clock(context)
     is_held = status.get("state") in ("blocked", "paused")
     if is_held or context.has(paths.PAUSED):
         return {"is_coming_up": False, "waits_for": ""}
@@ -85,13 +128,13 @@ def _progress(context: Context) -> JsonObject:
     return _agent_progress(status, clock)
 
 
-def _agent_progress(status: JsonObject, clock: JsonObject) -> JsonObject:
+def _agent_progress(status: AgentStatus, clock: Clock) -> Progress:
     """Judge an agent that runs, by the status that it wrote last."""
     began_at = float(status.get("began") or 0)
     agent_age_s = clock["now"] - began_at
     updated_at = float(status.get("updated") or 0)
     status_age_s = clock["now"] - updated_at
-    ready_s = status.get("ready_s")  # how long it took; None: it has not been ready yet
+    ready_s = status.get("ready_s")
     if status.get("state") == "ready":
         is_settling = agent_age_s - float(ready_s or 0) < SETTLING_S
         return {"is_coming_up": is_settling, "waits_for": ""}
@@ -157,13 +200,12 @@ def _agent_start(context: Context, agent: Properties, up_s: float) -> str:
     return ""
 
 
-SOURCES = (
-    Source("run", lambda context: {"is_root": context.probes.is_root()}),
-    Source("host.name", lambda context: context.probes.hostname()),
-    Source("clock", lambda context: context.probes.clock()),
-    Source("units", lambda context: context.units),
-    Source("spec", _spec),
-    Source("mode", lambda context: context.mode),
-    Source("status", _status),
-    Source("progress", _progress),
-)
+RUN = Source("run", lambda context: {"is_root": context.probes.is_root()})
+HOST_NAME = Source("host.name", lambda context: context.probes.hostname())
+CLOCK = Source("clock", _clock)
+UNITS = Source("units", lambda context: context.units)
+SPEC = Source("spec", _spec)
+MODE = Source("mode", lambda context: context.mode)
+STATUS = Source("status", _status)
+PROGRESS = Source("progress", _progress)
+SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, PROGRESS)

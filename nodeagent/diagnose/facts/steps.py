@@ -8,6 +8,7 @@ the fault.
 from __future__ import annotations
 
 import threading
+from typing import TypedDict, cast
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import TOTAL_TIMEOUT_S, Context, Source
@@ -17,8 +18,18 @@ from nodeagent.machine.model import JsonObject
 ANSWER_S = TOTAL_TIMEOUT_S - 0.2  # so that what the other steps have said is not lost
 
 
-def _steps(context: Context) -> list[JsonObject]:
-    """Return how the steps stand, in their order: `name`, `state`, `sentence` and `fix`.
+class StepRow(TypedDict, total=False):
+    """How a step stands: see StepResult in converge/cycle.py."""
+
+    name: str
+    state: str
+    sentence: str
+    fix: str
+    notice: str
+
+
+def _steps(context: Context) -> list[StepRow]:
+    """Return how the steps stand, in their order.
 
     The states are those of a paused node (converge/cycle.py): nothing is changed, and a step with
     something to change is `due`. Where the time has run out, the last one is `unknown`: it is the
@@ -50,7 +61,7 @@ def _steps(context: Context) -> list[JsonObject]:
     thread.join(limit_s)
     if errors:
         raise errors[0]
-    rows = list(told_rows)
+    rows = cast("list[StepRow]", list(told_rows))
     if thread.is_alive():
         last_name = rows[-1]["name"] if rows else "nothing"
         silence = f"no answer within {limit_s:.1f} s from the step after {last_name}"
@@ -58,4 +69,5 @@ def _steps(context: Context) -> list[JsonObject]:
     return rows
 
 
-SOURCES = (Source("steps", _steps),)
+STEPS = Source("steps", _steps)
+SOURCES = (STEPS,)

@@ -7,10 +7,13 @@ machine or release (`--facts FILE`), so the names of the fields stay.
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_object
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.diagnose.facts.peers import Asker
+from nodeagent.diagnose.facts.units import process
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
@@ -25,8 +28,49 @@ MOST_MANAGERS = 5  # that are asked
 CONNECT_TIMEOUT_S = 0.25
 
 
-def _files(context: Context) -> JsonObject:
+class SwarmFiles(TypedDict, total=False):
     """What the Engine keeps on disk of its membership in a native Swarm."""
+
+    is_member: bool  # if not, there is no other key
+    place: str  # the directory
+    address: str  # the one that it gives the Swarm, without a port
+    problem: str  # what is damaged
+    certificate: list[JsonObject]  # the node's or none, as Probes.certificates has it
+
+
+class SwarmView(TypedDict):
+    """The Engine's own view, which it has at once, whatever state the Swarm is in."""
+
+    state: str
+    error: str
+    node_id: str
+    is_manager: bool
+    managers: list[str]  # each ip:port
+
+
+class SwarmNode(TypedDict):
+    id: str
+    name: str
+    address: str
+    role: str
+    availability: str
+    state: str
+
+
+class SwarmRecord(TypedDict, total=False):
+    """What Consul has of the cluster's Swarm; empty without a leader."""
+
+    swarm_id: str
+    registered: str  # a classic Swarm's Engines, each ip:port, with spaces between
+    primary: str  # its manager that has the lock
+
+
+class SwarmContainer(TypedDict):
+    pid: int
+    process: str  # its state: see Process in units.py
+
+
+def _files(context: Context) -> SwarmFiles:
     root = data_root(context)
     place = f"{root}/swarm"
     state_file = f"{root}/{SWARM_STATE}"
@@ -36,9 +80,9 @@ def _files(context: Context) -> JsonObject:
     if state is None:
         return {"is_member": False}
 
-    facts: JsonObject = {
+    facts: SwarmFiles = {
         "is_member": True,
-        "address": "",  # the one it gives the Swarm, without a port
+        "address": "",
         "problem": "",
         "certificate": [],
         "place": place,
@@ -62,8 +106,7 @@ def _files(context: Context) -> JsonObject:
     return facts
 
 
-def _engine(context: Context) -> JsonObject:
-    """The Engine's own view, which it has at once, whatever state the Swarm is in."""
+def _engine(context: Context) -> SwarmView:
     if not context.is_active(paths.ENGINE_UNIT):
         raise HostError("ask", "the Docker Engine", "it does not run")
     swarm = context.probes.get(f"{ENGINE}/info").body["Swarm"]
@@ -98,7 +141,7 @@ def _served_subject(probes: Probes, manager: str) -> str:
     return str(certificate["subject"])
 
 
-def _nodes(context: Context) -> list[dict[str, str]]:
+def _nodes(context: Context) -> list[SwarmNode]:
     """What a manager lists.
 
     It is asked only if there is a leader: else it would wait for one for 20 s.
@@ -121,8 +164,7 @@ def _nodes(context: Context) -> list[dict[str, str]]:
     ]
 
 
-def _record(context: Context) -> dict[str, str]:
-    """The cluster's record of its Swarm, and a classic one's keys; {} without a leader."""
+def _record(context: Context) -> SwarmRecord:
     spec = context.spec
     if spec is None:
         return {}
@@ -134,7 +176,7 @@ def _record(context: Context) -> dict[str, str]:
     record_key = keys.state if spec.is_server else keys.worker_entry
     record, _ = asker.ask(f"kv/{record_key}?raw")
     swarm_id = as_object(record).get("swarm_id", "")
-    facts = {"swarm_id": str(swarm_id)}
+    facts: SwarmRecord = {"swarm_id": str(swarm_id)}
     nodes_key = membership.NODES.rstrip("/")
     node_keys, _ = asker.ask(f"kv/{nodes_key}?keys")
     primary, refusal = asker.ask(f"kv/{membership.LEADER}?raw")
@@ -146,42 +188,23 @@ def _record(context: Context) -> dict[str, str]:
     return facts
 
 
-def _containers(context: Context) -> dict[str, JsonObject]:
-    """A classic Swarm's own containers, in the System Engine."""
-    if context.mode != "classic":
+def _containers(context: Context) -> dict[str, SwarmContainer]:
+    """A classic Swarm's own containers that are there, by name."""
+    if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
-    if not context.is_active(paths.SYSTEM_ENGINE_UNIT):
-        return {}
-    containers: dict[str, JsonObject] = {}
+    containers: dict[str, SwarmContainer] = {}
     for name in (membership.JOIN, membership.MANAGER):
         answer = context.probes.get(f"{SYSTEM_ENGINE}/containers/{name}/json")
-        if answer.status == 404:
-            containers[name] = {"status": "missing"}
-            continue
-        state = answer.body["State"]
-        containers[name] = {
-            "status": state["Status"],
-            "exit_code": state["ExitCode"],
-            "process": _process_state(context.probes, state["Pid"]),
-            "pid": state["Pid"],
-        }
+        if answer.status != 404:
+            pid = answer.body["State"]["Pid"]
+            containers[name] = {"pid": pid, "process": process(context, pid)["state"]}
     return containers
 
 
-def _process_state(probes: Probes, pid: int) -> str:
-    """Return the kernel's letter, such as S or T (stopped by a signal); "" for no process."""
-    if not pid:
-        return ""
-    stat = probes.read(f"/proc/{pid}/stat") or ""
-    after_name = stat.rpartition(") ")[2]  # a name can have spaces and brackets
-    return after_name[:1]
-
-
-SOURCES = (
-    Source("swarm.files", _files),
-    Source("swarm.engine", _engine),
-    Source("swarm.managers", _managers),
-    Source("swarm.nodes", _nodes),
-    Source("swarm.record", _record),
-    Source("swarm.containers", _containers),
-)
+SWARM_FILES = Source("swarm.files", _files)
+SWARM_ENGINE = Source("swarm.engine", _engine)
+SWARM_MANAGERS = Source("swarm.managers", _managers)
+SWARM_NODES = Source("swarm.nodes", _nodes)
+SWARM_RECORD = Source("swarm.record", _record)
+SWARM_CONTAINERS = Source("swarm.containers", _containers)
+SOURCES = (SWARM_FILES, SWARM_ENGINE, SWARM_MANAGERS, SWARM_NODES, SWARM_RECORD, SWARM_CONTAINERS)

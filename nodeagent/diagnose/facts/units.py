@@ -7,6 +7,8 @@ bundles (`diagnose --bundle`), which other releases read: add some, and rename n
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Properties, Source, as_json, as_object
 from nodeagent.errors import HostError
@@ -26,7 +28,7 @@ LOGGED_UNITS = (
 LOG_LINES = 120  # the call stack of a panic may have half of them
 
 # Files with keys or tokens. cloud-init keeps copies of the user-data, in which there are some, too.
-PRIVATE = (
+PRIVATE_FILES = (
     paths.SPEC.parent,
     paths.SECRETS,
     paths.NODE_TOKEN,
@@ -60,6 +62,47 @@ USER_DATA = "/var/lib/cloud/instances/*/user-data.txt*"
 RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # there if we need resolved to run
 
 
+class Process(TypedDict, total=False):
+    """A process, as far as it is known; empty for none."""
+
+    pid: int
+    program: str
+    command: str
+    state: str  # R, S, D (it waits for a disk), T (a signal has stopped it) or Z; "": it is gone
+    ticks: int  # of CPU that it has used, a hundred in a second
+    busy_percent: int  # of one CPU
+
+
+class CloudInit(TypedDict, total=False):
+    is_installed: bool
+    is_disabled: bool
+    is_over: bool
+    stage: str | None  # the one that runs now; None between and after them
+    datasource: str
+    errors: list[str]  # each `STAGE: ERROR`
+    is_userdata_refused: bool
+    instance: str  # the provider's name of this machine
+
+
+class AgentFiles(TypedDict, total=False):
+    is_paused: bool
+    has_program: bool
+    is_executable: bool
+    installed: float  # when the program was written, in s since 1970
+    uses_resolved: bool
+    lock_holder: Process
+
+
+def process(context: Context, pid: int) -> Process:
+    """Return a process's `pid`, `state` and `ticks`, as proc_pid_stat(5) has them."""
+    stat = context.text(f"/proc/{pid}/stat")
+    fields = stat.rpartition(")")[2].split()  # the name before it may have spaces and brackets
+    if not fields:
+        return {"pid": pid, "state": "", "ticks": 0}
+    ticks = fields[11:13]  # by itself, and in the kernel
+    return {"pid": pid, "state": fields[0], "ticks": sum(map(int, ticks))}
+
+
 def _logs(context: Context) -> dict[str, list[str]]:
     """Return the last lines of each unit that is installed and does not run."""
     logs = {}
@@ -87,19 +130,12 @@ def _last_run(context: Context, unit: str, properties: Properties) -> list[str]:
 
 
 def _process_states(context: Context) -> dict[str, str]:
-    """Return the state letter of each unit's main process, as proc_pid_stat(5) has it.
-
-    T is a process that a signal has stopped. systemd goes on calling its unit active.
-    """
+    """Return the state of each unit's main process: systemd calls a stopped one active."""
     states = {}
     for unit, properties in context.units.items():
-        pid = properties.get("MainPID", "0")
-        if pid == "0":
-            continue
-        stat = context.probes.read(f"/proc/{pid}/stat")
-        if stat:
-            after_name = stat.rpartition(") ")[2]  # the name itself may have spaces and brackets
-            states[unit] = after_name[:1]
+        pid = int(properties.get("MainPID") or 0)
+        if pid:
+            states[unit] = process(context, pid)["state"]
     return states
 
 
@@ -114,48 +150,26 @@ def _jobs(context: Context) -> list[str]:
     return sorted(units)
 
 
-def _cloud_init(context: Context) -> JsonObject:
+def _cloud_init(context: Context) -> CloudInit:
     """Read cloud-init's own files: `cloud-init status` would take a second."""
     status_text = context.text("/run/cloud-init/status.json")
     status = as_object(status_text).get("v1", {})
+    stages = {name: stage for name, stage in status.items() if isinstance(stage, dict)}
+    errors = []
+    for name, stage in sorted(stages.items()):
+        errors += [f"{name}: {error}" for error in stage.get("errors", [])]
+    # The warning about user-data that it can make nothing of quotes it, and so is not returned.
+    warnings = [str(stage.get("recoverable_errors")) for stage in stages.values()]
     return {
         "is_installed": bool(context.probes.glob("/usr/bin/cloud-init")),
         "is_disabled": not context.has(paths.CLOUD_INIT_ENABLED),
         "is_over": context.has(paths.CLOUD_INIT_RESULT),
-        "stage": status.get("stage"),  # the one that runs now; None between and after them
+        "stage": status.get("stage"),
         "datasource": status.get("datasource") or "",
-        "errors": _stage_errors(status),
-        "is_userdata_refused": _is_userdata_refused(status),
+        "errors": errors,
+        "is_userdata_refused": any("Unhandled non-multipart" in text for text in warnings),
         "instance": context.text(paths.INSTANCE_ID).strip(),
     }
-
-
-def _stage_errors(status: JsonObject) -> list[str]:
-    """Return the errors of all stages as `STAGE: ERROR`.
-
-    The stages, such as init and modules-final, are those values of `v1` that are objects.
-    """
-    errors = []
-    for name, stage in sorted(status.items()):
-        if isinstance(stage, dict):
-            errors += [f"{name}: {error}" for error in stage.get("errors", [])]
-    return errors
-
-
-def _is_userdata_refused(status: JsonObject) -> bool:
-    """Whether cloud-init could make nothing of the user-data.
-
-    It says so in a warning, which quotes the user-data and so is not returned.
-    """
-    for stage in status.values():
-        if not isinstance(stage, dict):
-            continue
-        warnings = stage.get("recoverable_errors") or {}
-        for messages in warnings.values():  # by level, such as WARNING
-            for message in messages:
-                if "Unhandled non-multipart" in str(message):
-                    return True
-    return False
 
 
 def _identity(context: Context) -> JsonObject:
@@ -172,7 +186,7 @@ def _identity(context: Context) -> JsonObject:
 def _private(context: Context) -> dict[str, list[int]]:
     """Return mode and owner's uid of each file that is for root alone, as far as it is there."""
     modes = {}
-    names = [str(path) for path in PRIVATE]
+    names = [str(path) for path in PRIVATE_FILES]
     names += context.probes.glob(USER_DATA)
     for path in sorted(names):
         file = context.probes.stat(path)
@@ -194,31 +208,19 @@ def _changeable(context: Context) -> dict[str, list[int]]:
     return changeable
 
 
-def _agent(context: Context) -> JsonObject:
-    """Return the state of the agent's files, and the process that has its lock.
-
-    `installed` is when the program was written, in s since 1970. A process that began before runs
-    an older one.
-    """
+def _agent(context: Context) -> AgentFiles:
     program = context.probes.stat(str(paths.LAUNCHER))
-    installed_at = 0.0
-    is_executable = False
-    if program is not None:
-        installed_at = program.mtime_s
-        is_executable = program.mode & 0o100 != 0
-    agent = context.unit(paths.AGENT_UNIT)
     return {
         "is_paused": context.has(paths.PAUSED),
         "has_program": program is not None,
+        "is_executable": program is not None and program.mode & 0o100 != 0,
+        "installed": program.mtime_s if program else 0.0,
         "uses_resolved": context.has(RESOLVED_DROP_IN),
-        "installed": installed_at,
-        "is_executable": is_executable,
-        "command": _command(context, agent.get("MainPID", "0")),
         "lock_holder": _lock_holder(context, str(paths.LOCK)),
     }
 
 
-def _lock_holder(context: Context, path: str) -> JsonObject:
+def _lock_holder(context: Context, path: str) -> Process:
     """Return pid and command of the process that has a file as its lock; {} for none.
 
     /proc/locks names files by their inodes, and processes that wait for a lock after `->`:
@@ -226,10 +228,7 @@ def _lock_holder(context: Context, path: str) -> JsonObject:
     """
     if not context.has(path):
         return {}
-    output = context.probes.run("stat", "-c", "%i", path)
-    inode = output.strip()
-    if not inode:
-        return {}
+    inode = context.probes.run("stat", "-c", "%i", path).strip()
     for line in context.text("/proc/locks").splitlines():
         fields = line.split()
         if len(fields) <= 5 or fields[1] == "->":
@@ -237,23 +236,17 @@ def _lock_holder(context: Context, path: str) -> JsonObject:
         pid = fields[4]
         locked_inode = fields[5].rpartition(":")[2]
         if locked_inode == inode:
-            return {"pid": int(pid), "command": _command(context, pid)}
+            command = context.text(f"/proc/{pid}/cmdline")  # a zero byte ends each word
+            return {"pid": int(pid), "command": command.replace("\0", " ").strip()}
     return {}
 
 
-def _command(context: Context, pid: str) -> str:
-    """Return a process's command line; the kernel has a zero byte behind each word."""
-    words = context.text(f"/proc/{pid}/cmdline")
-    return words.replace("\0", " ").strip()
-
-
-SOURCES = (
-    Source("units.logs", _logs),
-    Source("units.processes", _process_states),
-    Source("units.jobs", _jobs),
-    Source("cloud-init", _cloud_init),
-    Source("identity", _identity),
-    Source("private", _private),
-    Source("changeable", _changeable),
-    Source("agent", _agent),
-)
+UNIT_LOGS = Source("units.logs", _logs)
+PROCESS_STATES = Source("units.processes", _process_states)
+JOBS = Source("units.jobs", _jobs)
+CLOUD_INIT = Source("cloud-init", _cloud_init)
+IDENTITY = Source("identity", _identity)
+PRIVATE = Source("private", _private)
+CHANGEABLE = Source("changeable", _changeable)
+AGENT = Source("agent", _agent)
+SOURCES = (UNIT_LOGS, PROCESS_STATES, JOBS, CLOUD_INIT, IDENTITY, PRIVATE, CHANGEABLE, AGENT)

@@ -129,7 +129,7 @@ FAULTS = (
         "classic-manager-stopped",
         container("swarm-manager", "stop"),
         "swarm.containers",
-        "swarm-manager does not run",
+        "start container swarm-manager",
         container("swarm-manager", "start"),
         on="classic",
     ),
@@ -145,7 +145,7 @@ FAULTS = (
         "classic-join-removed",
         container("swarm-join", "rm -f"),
         "swarm.containers",
-        "the container swarm-join is not there",
+        "run container swarm-join",
         sh(":"),  # its agent makes it again
         on="classic",
     ),

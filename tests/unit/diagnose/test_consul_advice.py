@@ -8,11 +8,8 @@ import pytest
 
 from nodeagent.diagnose import diagnose
 from tests.unit.diagnose.cases import NOW, Case
-from tests.unit.diagnose.cases.consul import JOIN_KEY, alter, file, log, trio, with_trio
+from tests.unit.diagnose.cases.consul import alter, trio, with_trio
 from tests.unit.diagnose.test_diagnose import facts_of
-
-KEYS = file(gossip="aaaaaaaa", keyring=["bbbbbbbb"])
-LED = "10.10.0.12:8300"
 
 
 def advice(check: str, changes: dict[str, Any]) -> str:
@@ -21,31 +18,6 @@ def advice(check: str, changes: dict[str, Any]) -> str:
     [found] = [result.finding for result in verdict.results if result.check.id == check]
     assert found is not None
     return "\n".join(found.fix)
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_moved"),
-    [
-        pytest.param(with_trio(trio(1, 2, 3, leader=LED), **KEYS), False, id="led"),
-        pytest.param(with_trio(trio(1, 2), **KEYS), False, id="another-node-is-there"),
-        pytest.param(with_trio(trio(1), **KEYS), False, id="all-others-are-off"),
-        pytest.param(with_trio(trio(1), **log(JOIN_KEY), **KEYS), True, id="others-refuse-it"),
-        pytest.param(
-            with_trio(trio(1, 2), **log(JOIN_KEY.replace("0.12", "0.13")), **KEYS),
-            False,
-            id="one-refuses-it-another-is-there",
-        ),
-        pytest.param(
-            with_trio(trio(1, leader="10.10.0.11:8300", peers=(1,)), **KEYS),
-            True,
-            id="the-only-server-leads-itself-with-any-key",
-        ),
-    ],
-)
-def test_a_keyring_is_moved_only_where_others_refuse_it(
-    changes: dict[str, Any], *, is_moved: bool
-) -> None:
-    assert ("local.keyring" in advice("consul.gossip", changes)) == is_moved
 
 
 WAITS = "Consul's quorum: 1 of 3 servers are alive"

@@ -61,13 +61,9 @@ def test_a_container_that_runs_and_its_process() -> None:
         files={"/proc/632/stat": STAT.format("T")},
     )
     facts = see("consul.status", probes)
-    assert (facts["status"], facts["pid"], facts["state"], facts["ticks"]) == (
-        "running",
-        632,
-        "T",
-        42,
-    )
-    assert facts["holders"] == {}
+    assert (facts["status"], facts["holders"]) == ("running", {})
+    del probes.files["/proc/632/stat"]
+    assert see("consul.status", probes)["status"] == "lost"
 
 
 def test_who_has_the_port_that_servers_have_since_1_14() -> None:
@@ -312,7 +308,7 @@ def test_a_node_without_tokens_is_refused() -> None:
     assert facts["errors"]["self"] == "403 Permission denied"
     assert see("consul.led", Guarded(answers=answers))["token"] == "403 Permission denied"
     facts = see("consul.led", Guarded(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS}))
-    assert (facts["token"], facts["policies"]) == ("", ["p"])
+    assert facts["token"] == ""
     assert "s3cr3t" not in json.dumps(facts)
 
 
@@ -338,7 +334,7 @@ def test_registrations_with_their_checks() -> None:
     )
     facts = see("consul.led", probes)
     assert facts["services"] == {"nodeagent:x": {"status": "critical", "output": "o"}}
-    assert facts["nodes"] == [{"name": "s1", "address": "10.10.0.11", **meta}]
+    assert facts["nodes"] == [{"name": "s1", "cluster": "demo", "version": "0.1.0"}]
 
 
 def test_the_record_of_the_clusters_swarm() -> None:
@@ -375,51 +371,22 @@ def test_unhealthy_servers_are_told_by_a_text() -> None:
     assert asked.ask("operator/autopilot/health") == (health, "")
 
 
-def test_keys_become_digests_and_tokens_are_not_shown() -> None:
-    key = "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3I="
-    config = {
-        **{"datacenter": "lab", "encrypt": "x", "ports": {"http": 1}},
-        **{"retry_join": ["10.10.0.12", "provider=x y=a-token"]},
-        **{"acl": {"enabled": True, "tokens": {"agent": "a-token"}}},
+def test_keys_and_tokens_are_not_shown() -> None:
+    config = {"encrypt": "a-secret", "retry_join": ["provider=x y=a-secret"]}
+    files = {
+        str(paths.CONSUL_CONFIG): json.dumps(config),
+        str(paths.CONSUL_KEYS): '{"encrypt": "a-secret"}',
     }
-    keys = {"encrypt": key, "acl": {"tokens": {"agent_master": "r-token"}}}
-    facts = see(
-        "consul.files",
-        FakeProbes(
-            files={
-                str(paths.CONSUL_CONFIG): json.dumps(config),
-                str(paths.CONSUL_KEYS): json.dumps(keys),
-                str(paths.CONSUL_KEYRING): json.dumps([key]),
-                str(paths.CONSUL_TOKENS): TOKENS,
-            }
-        ),
-    )
-    assert facts["keyring"] == [facts["gossip"]]
-    assert len(facts["gossip"]) == 8
-    assert facts["tokens"] == {"problem": "", "is_recovery_current": True}
-    assert facts["config"] == {
-        "problem": "",
-        "values": {
-            **{"datacenter": "lab", "retry_join": ["10.10.0.12"]},
-            **{"acl": {"enabled": True, "tokens": "[redacted]"}},
-        },
-        "strange": ["encrypt", "ports.http"],
-    }
-    assert facts["tls_problem"] == f"{paths.CONSUL_AUTHORITIES} is not there"
-    assert not any(secret in json.dumps(facts) for secret in ("c2VjcmV0", "-token"))
-
-
-def test_the_agent_gives_consul_a_short_name_in_small_letters() -> None:
-    context = Context(FakeProbes(machine_name="Web-1.example.com"))
-    context.__dict__["spec"] = make_spec()
-    assert SOURCES["consul.files"].read(context)["wanted"]["node_name"] == "web-1"
+    facts = see("consul.files", FakeProbes(files=files))
+    assert facts["config"] == {"problem": ""}
+    assert "a-secret" not in json.dumps(facts)
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
         (None, "is not there"),
-        ("", "is empty"),
+        ("", "is not JSON: "),
         ('{"a": 1,}', "is not JSON: "),
         ("[]", "is not a JSON object"),
     ],
@@ -427,12 +394,6 @@ def test_the_agent_gives_consul_a_short_name_in_small_letters() -> None:
 def test_files_that_are_not_as_they_should_be(text: str | None, words: str) -> None:
     files = {} if text is None else {str(paths.CONSUL_CONFIG): text}
     assert words in see("consul.files", FakeProbes(files=files))["config"]["problem"]
-
-
-def test_a_key_that_consul_does_not_know_is_found_among_its_keys() -> None:
-    files = {str(paths.CONSUL_KEYS): '{"encrypt": "x", "npy": {}}'}
-    problem = see("consul.files", FakeProbes(files=files))["keys"]
-    assert problem == "has the key 'npy', which the agent does not write"
 
 
 def test_dns_is_asked_where_the_configuration_has_it() -> None:

@@ -1,13 +1,28 @@
-"""A check that shows what a step says."""
+"""Checks that show what a step says, and what the real steps say of machines in memory."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
 
 import pytest
 
 from nodeagent import paths
+from nodeagent.converge.changes import RemoveContainer
+from nodeagent.converge.cycle import run_cycle
+from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.findings import Facts
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import by_step
+from nodeagent.steps import STEPS
+from tests.unit.clusters.classic import ready_classic_cluster
+from tests.unit.clusters.native import ready_cluster
+from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster
+from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.units import with_
+from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.fakes import Machine
 
 CHECK = by_step("a.file", "consul", "", "consul", matching=r"a\.json")
 RESTART = f"systemctl restart {paths.AGENT_UNIT}"
@@ -39,3 +54,74 @@ def test_a_steps_word_is_the_finding(
     if result.finding is not None:
         assert sentence in result.finding.cause
         assert result.finding.fix == fix
+
+
+def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:
+    """Return check and words for a paused node whose other facts are a healthy one's."""
+    cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="a look")
+    changes = {"steps": list(map(asdict, cycle.results)), "agent": with_(is_paused=True)}
+    first = diagnose.diagnose(facts_of(Case("", "", "", changes, role))).first
+    assert first is not None
+    assert first.finding is not None
+    return first.check.id, " ".join((first.finding.cause, *first.finding.evidence))
+
+
+DAMAGES: dict[str, Callable[[Machine, Path], None]] = {
+    "gone": lambda machine, file: machine.files.remove(file),
+    "emptied": lambda machine, file: machine.files.write(file, "", 0o600),
+    "another": lambda machine, file: machine.files.write(file, '{"other": 1}', 0o600),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", ["server11", "worker21"])
+@pytest.mark.parametrize(
+    ("file", "check"),
+    [
+        (paths.CONSUL_CONFIG, "consul.config"),
+        (paths.CONSUL_KEYS, "consul.config"),
+        (paths.CONSUL_TOKENS, "consul.acl"),
+        (paths.CONSUL_AUTHORITIES, "consul.tls"),
+        (paths.CONSUL_CERTIFICATE, "consul.tls"),
+    ],
+    ids=lambda value: Path(value).name,
+)
+def test_a_damaged_file_of_consuls_is_named(file: Path, check: str, name: str, damage: str) -> None:
+    machine = ready_cluster().machines[name]
+    DAMAGES[damage](machine, file)
+    found, words = first_finding(machine)
+    assert found == check
+    assert file.name in words
+
+
+def test_a_keyring_with_other_keys_is_named() -> None:
+    machine = ready_cluster().machines["server11"]
+    machine.files.write(paths.CONSUL_KEYRING, '["other"]', 0o600)
+    found, words = first_finding(machine)
+    assert found == "consul.gossip"
+    assert paths.CONSUL_KEYRING.name in words
+
+
+def test_a_service_that_consul_lacks_is_named() -> None:
+    machine = ready_cluster().machines["worker21"]
+    machine.host.consul.deregister("nodeagent:docker-engine")
+    found, words = first_finding(machine)
+    assert found == "consul.services"
+    assert "docker-engine" in words
+
+
+def test_workers_that_consul_has_forgotten_are_named() -> None:
+    world = small_cluster(1)
+    lose_consuls_data(world)
+    found, words = first_finding(world.machines["server11"])
+    assert found == "consul.acl"
+    assert "worker21" in words
+
+
+@pytest.mark.parametrize("name", ["swarm-join", "swarm-manager"])
+def test_a_classic_swarms_container_that_is_gone_is_named(name: str) -> None:
+    machine = ready_classic_cluster().machines["server11"]
+    RemoveContainer(name).apply(machine.host)
+    found, words = first_finding(machine, "classic")
+    assert found == "swarm.containers"
+    assert name in words

@@ -456,17 +456,6 @@ def test_a_cloud_is_not_asked_twice_a_second() -> None:
     assert json.loads(render(cloud, ADDRESS, NAME))["retry_interval"] == "15s"
 
 
-@pytest.mark.parametrize("role", ["server", "worker"])
-@pytest.mark.parametrize("answers_names", [False, True])
-def test_every_key_that_is_rendered_is_known_as_ours(role: str, *, answers_names: bool) -> None:
-    """Else `diagnose` would call it somebody else's."""
-    spec = make_spec(role, consul="{image: hashicorp/consul:1.21}", swarm="{mode: classic}")
-    config = json.loads(render(spec, ADDRESS, NAME, answers_names=answers_names))
-    assert consul_config.foreign_keys(config) == []
-    config["ports"]["http"] = 8501
-    assert consul_config.foreign_keys({**config, "encrypt": ""}) == ["encrypt", "ports.http"]
-
-
 def test_only_servers_are_told_how_many_there_are() -> None:
     assert json.loads(render(make_spec(servers=5), ADDRESS, NAME))["bootstrap_expect"] == 5
     assert "bootstrap_expect" not in json.loads(render(make_spec("worker"), ADDRESS, NAME))

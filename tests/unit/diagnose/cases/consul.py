@@ -7,18 +7,20 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from nodeagent import paths
 from nodeagent.machine.model import CONTAINER_ID_PREFIX as CONTAINER
 from tests.unit.diagnose.cases import NOW, Case
+from tests.unit.diagnose.cases.units import due, step
 
 CLOCK: Callable[..., Any] = functools.partial(dict, now=NOW)  # and the rest of the healthy one
 
 
-def alter(**paths: Any) -> Callable[[Any], Any]:
+def alter(**places: Any) -> Callable[[Any], Any]:
     """A copy of a source with values replaced: `config__values={…}` is ["config"]["values"]."""
 
     def change(value: Any) -> Any:
         out = copy.deepcopy(value)
-        for path, new in paths.items():
+        for path, new in places.items():
             at = out
             *way, last = path.split("__")
             for key in way:
@@ -90,16 +92,10 @@ def trio(
         "peers": [f"10.10.0.1{n}:8300" for n in peers],
         "names": {},
     }
-    values = {"node_name": "server1", "bind_addr": "10.10.0.11", "advertise_addr": "10.10.0.11"}
     return {
         "spec": alter(servers=3, join=["10.10.0.11", "10.10.0.12", "10.10.0.13"]),
         "consul.agent": agent,
         "consul.led": alter(leader=leader) if leader else {},
-        "consul.files": alter(
-            here=["10.10.0.11"],
-            config__values=lambda old: {**old, **values},
-            wanted=lambda old: {**old, **values},
-        ),
         **log(),
     }
 
@@ -132,6 +128,16 @@ def file(**changes: Any) -> dict[str, Any]:
     return {"consul.files": alter(**changes)}
 
 
+KEYS_DUE = due("secrets", f"write {paths.CONSUL_KEYS}")
+TOKENS_DUE = due("secrets", f"write {paths.CONSUL_TOKENS}")
+CONFIG_DUE = due("consul", f"write {paths.CONSUL_CONFIG}")
+CANDIDATE_DUE = due("consul", f"write {paths.CONSUL_CANDIDATE}")
+ISSUE = "issue a certificate for server-d1.server.lab.consul"
+FORGOTTEN = {
+    **step("members", "done"),
+    "notice": "Consul has lost its data, or these workers' tokens: worker-d1; restore its snapshot",
+}
+
 ON_THIS_NODE = (
     Case(
         "not-json",
@@ -144,9 +150,7 @@ ON_THIS_NODE = (
             ),
             **file(
                 config={
-                    "problem": "is not JSON: Expecting property name: line 41 column 1 (char 936)",
-                    "values": {},
-                    "strange": [],
+                    "problem": "is not JSON: Expecting property name: line 41 column 1 (char 936)"
                 }
             ),
         },
@@ -155,44 +159,30 @@ ON_THIS_NODE = (
         "gone-but-runs",
         "consul.config",
         "is not there; Consul still runs",
-        file(config={"problem": "is not there", "values": {}, "strange": []}),
+        file(config={"problem": "is not there"}),
     ),
     Case(
         "keys-gone",
         "consul.config",
-        "keys.json is not there",
-        {**down("==> encrypt has invalid key"), **file(keys="is not there")},
+        "yet to write /var/lib/nodeagent/consul/config/keys.json",
+        {**down("==> encrypt has invalid key"), **KEYS_DUE},
     ),
     Case(
         "started-without-keys",
         "consul.config",
-        "keys.json is not there",
+        "keys.json",
         {
-            **file(keys="is not there", tokens__is_recovery_current=False),
+            **KEYS_DUE,
             "consul.agent": alter(self=None, errors={"self": "403 ACL not found"}),
         },
     ),
-    Case(
-        "other-name",
-        "consul.config",
-        "consul.json has node_name 'other', the agent would write 'server-d1'",
-        {
-            **file(config__values__node_name="other"),
-            "consul.agent": alter(self__node_name="other"),
-        },
-    ),
-    Case(
-        "other-datacenter-later",
-        "consul.config",
-        "datacenter 'dc9', the agent would write 'lab': from its next start on",
-        file(config__values__datacenter="dc9"),
-    ),
+    Case("other-values", "consul.config", "consul.json", CANDIDATE_DUE),
     Case(
         "other-join",
         "consul.config",
-        "consul.json has retry_join ['10.9.9.9'], the agent would write ['10.10.6.11']",
+        "consul.json",
         {
-            **file(config__values__retry_join=["10.9.9.9"]),
+            **CANDIDATE_DUE,
             "consul.agent": alter(leader="", peers=None, members=lambda old: old[:1]),
             "consul.led": {},
         },
@@ -201,19 +191,19 @@ ON_THIS_NODE = (
     Case(
         "unknown-key",
         "consul.config",
-        "the key 'retry_joinn', which Consul does not know",
+        "consul.json",
         {
             **down(
                 "==> failed to parse /consul/config/consul.json: 1 error occurred:",
                 "* invalid config key retry_joinn",
             ),
-            **file(config__strange=["retry_joinn"]),
+            **CONFIG_DUE,
         },
     ),
     Case(
         "refused",
-        "consul.config",
-        "Consul refuses its configuration: encrypt has invalid key",
+        "consul.container",
+        "Consul does not start: encrypt has invalid key",
         down("==> encrypt has invalid key: illegal base64 data at input byte 4"),
     ),
     Case(
@@ -242,26 +232,20 @@ ON_THIS_NODE = (
     ),
     Case(
         "not-an-address-of-ours",
-        "consul.bind",
-        "bind_addr 10.99.0.1 is not one of this machine's: ",
+        "consul.config",
+        "consul.json",
         {
             **down(
                 START + "Failed to start Consul server: Failed to start RPC layer: listen tcp "
                 '10.99.0.1:8300: bind: cannot assign requested address"'
             ),
-            **file(config__values__bind_addr="10.99.0.1"),
+            **CONFIG_DUE,
         },
     ),
     Case(
-        "address-has-gone",
-        "consul.bind",
-        "address 10.10.6.11 is not one of this machine's: 10.10.6.99",
-        file(here=["10.10.6.99"], wanted__bind_addr="10.10.6.99"),
-    ),
-    Case(
         "several-addresses",
-        "consul.bind",
-        "no address to listen on: ",
+        "consul.container",
+        "Multiple private IPv4 addresses",
         down(
             "==> Multiple private IPv4 addresses found. Please configure one with 'bind' and/or "
             "'advertise'."
@@ -286,21 +270,30 @@ ON_THIS_NODE = (
     Case(
         "not-yet",
         "consul.tls",
-        "not valid yet, for another 3.0 hours",
-        file(certificate__not_before=NOW + 3 * 3600) | {"clock": CLOCK},
+        "not valid yet",
+        due("secrets", f"{ISSUE}: the one here is not valid yet"),
     ),
     Case("other-key", "consul.tls", "has no key, or another", file(certificate__has_key=False)),
-    Case("other-ca", "consul.tls", "none of the CAs", file(certificate__is_signed=False)),
     Case(
-        "other-names", "consul.tls", "names a.b, not server.lab", file(certificate__names=["a.b"])
+        "other-ca",
+        "consul.tls",
+        "of another CA",
+        due("secrets", f"{ISSUE}: the one here is of another CA"),
+    ),
+    Case(
+        "other-names",
+        "consul.tls",
+        "names another server",
+        due("secrets", f"{ISSUE}: the one here names another server"),
     ),
     Case(
         "unreadable",
         "consul.tls",
-        "node.pem is not there",
+        "there is none",
         {
             **down("==> Failed to load cert/key pair: open /consul/config/node.pem: no such file"),
-            **file(tls_problem="/var/lib/nodeagent/consul/config/node.pem is not there"),
+            **file(certificate=None),
+            **due("secrets", f"{ISSUE}: there is none"),
         },
     ),
     Case(
@@ -365,8 +358,9 @@ ON_THIS_NODE = (
     Case(
         "authorities-cut-off",
         "consul.tls",
-        "Consul refuses its certificate files: Couldn't parse PEM",
-        down("==> Couldn't parse PEM -----BEGIN CERTIFICATE-----"),
+        "ca.pem",
+        down("==> Couldn't parse PEM -----BEGIN CERTIFICATE-----")
+        | due("secrets", f"write {paths.CONSUL_AUTHORITIES}"),
     ),
     Case(
         "lost",
@@ -459,8 +453,11 @@ ON_THIS_NODE = (
     Case(
         "another-consul",
         "consul.http",
-        "another Consul runs here already: node server-d1, datacenter lab",
+        "another Consul runs here already: node server-d1",
         {
+            "steps": [
+                step("consul", "blocked", "another Consul runs here already: node server-d1")
+            ],
             "consul.status": alter(status="restarting", restarts=7),
             **log(START + 'listen tcp 127.0.0.1:8500: bind: address already in use"'),
         },
@@ -474,15 +471,6 @@ ON_THIS_NODE = (
 )
 
 CLUSTER = (
-    Case(
-        "own",
-        "consul.dc",
-        "Consul is in datacenter 'dc9', the spec says 'lab'",
-        {
-            "consul.agent": alter(self__datacenter="dc9"),
-            **file(config__values__datacenter="dc9"),
-        },
-    ),
     Case(
         "spec-is-wrong",
         "consul.dc",
@@ -537,8 +525,16 @@ CLUSTER = (
     Case(
         "keyring-of-another",
         "consul.gossip",
-        "Consul's keyring (bbbbbbbb) lacks the gossip key aaaaaaaa of keys.json",
-        file(gossip="aaaaaaaa", keyring=["bbbbbbbb"]),
+        "keeps other gossip keys",
+        {
+            "steps": [
+                step(
+                    "secrets",
+                    "blocked",
+                    f"Consul keeps other gossip keys in {paths.CONSUL_KEYRING}",
+                )
+            ]
+        },
     ),
     Case(
         "this-node-is-odd",
@@ -581,9 +577,9 @@ CLUSTER = (
     Case(
         "tokens-gone",
         "consul.acl",
-        "tokens.json is not there",
+        "tokens.json",
         {
-            **file(tokens={"problem": "is not there", "is_recovery_current": False}),
+            **TOKENS_DUE,
             "consul.agent": alter(self=None, members=[], errors={"self": "403 Permission denied"}),
             "consul.led": alter(token="403 ACL not found", policies=[]),
         },
@@ -598,24 +594,19 @@ CLUSTER = (
     Case(
         "workers-forgotten",
         "consul.acl",
-        "Consul has lost its data, or the tokens of workers that are in the Swarm: worker-d1",
-        {"consul.led": alter(nodes=lambda nodes: [n for n in nodes if n["name"] != "worker-d1"])},
+        "Consul has lost its data, or these workers' tokens: worker-d1",
+        {"steps": [FORGOTTEN]},
     ),
     Case(
         "workers-forgotten-since-its-database-was-replaced",
         "consul.acl",
-        "Consul has lost its data, or the tokens of workers that are in the Swarm: worker-d1",
+        "Consul has lost its data, or these workers' tokens: worker-d1",
         {
-            "consul.led": alter(nodes=lambda nodes: [n for n in nodes if n["name"] != "worker-d1"]),
+            "steps": [FORGOTTEN],
             **log(START + 'Failed to start Consul server: Failed to start Raft: invalid database"'),
         },
     ),
-    Case(
-        "recovery-differs",
-        "consul.acl",
-        "is not that of keys.json",
-        file(tokens__is_recovery_current=False),
-    ),
+    Case("recovery-differs", "consul.acl", "tokens.json", TOKENS_DUE),
     Case(
         "recovery-refused",
         "consul.acl",
@@ -854,8 +845,8 @@ CLUSTER = (
     Case(
         "missing",
         "consul.services",
-        "not registered in Consul for this node: docker-engine, nodeagent",
-        {"consul.led": alter(services={"nodeagent:swarm-manager": {"status": "passing"}})},
+        "register service nodeagent",
+        due("services", "register service nodeagent in Consul"),
     ),
     Case(
         "late",

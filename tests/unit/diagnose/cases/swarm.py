@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.unit.diagnose.cases import GONE, NOW, Case
-from tests.unit.diagnose.cases.units import with_
+from tests.unit.diagnose.cases.units import due, with_
 
 
 def certificate(**values: Any) -> dict[str, Any]:
@@ -108,13 +108,13 @@ CASES = (
     Case(
         "leaderless",
         "swarm.state",
-        "have no leader",
+        "does not have a leader",
         state("active", "rpc error: The swarm does not have a leader."),
     ),
     Case(
         "pending",
         "swarm.state",
-        "do not answer (0 of 1",
+        "(0 of 1 managers answer): context deadline exceeded",
         state("pending", "context deadline exceeded", **{"10.10.6.11:2377": ["timeout", ""]}),
         role="worker",
     ),
@@ -151,15 +151,15 @@ CASES = (
     Case(
         "missing",
         "swarm.containers",
-        "swarm-join is not there",
-        {"swarm.containers": with_(**{"swarm-join": {"status": "missing"}})},
+        "run container swarm-join",
+        due("swarm", "run container swarm-join (swarm:1.2.9) in the System Engine"),
         role="classic",
     ),
     Case(
         "stopped",
         "swarm.containers",
-        "swarm-manager does not run: exited",
-        container("swarm-manager", status="exited", exit_code=1),
+        "start container swarm-manager",
+        due("swarm", "start container swarm-manager in the System Engine"),
         role="classic",
     ),
     Case(

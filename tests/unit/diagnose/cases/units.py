@@ -40,6 +40,11 @@ def step(name: str, state: str, sentence: str = "") -> dict[str, str]:
     return {"name": name, "state": state, "sentence": sentence, "fix": ""}
 
 
+def due(name: str, sentence: str) -> dict[str, Any]:
+    """A paused node, on which a step has this to change."""
+    return {"agent": with_(is_paused=True), "steps": [step(name, "due", sentence)]}
+
+
 CASES = (
     Case(
         "stopped",
@@ -119,7 +124,37 @@ CASES = (
         failed(E, 'level=panic msg="tocommit(37) is out of range [lastIndex(24)]. Was the raft"'),
     ),
     Case("crashed", "unit.docker", "crashed: no leader", failed(E, 'level=panic msg="no leader"')),
-    Case("unheard-of", "unit.docker", "exited with status 0", failed(E, "something new")),
+    Case(
+        "unheard-of",
+        "unit.docker",
+        "exited with status 0: something new",
+        failed(E, "something new"),
+    ),
+    Case(
+        "unheard-of-before-systemds-lines",
+        "unit.docker",
+        "exited with status 0: something new",
+        {
+            "units": unit(E, **FAILED),
+            "units.logs": {
+                E: [
+                    "something new",
+                    f"{E}: Failed with result 'exit-code'.",
+                    f"Failed to start {E}",
+                ]
+            },
+        },
+    ),
+    Case(
+        "no-bridge",
+        "unit.docker",
+        "error creating default",
+        failed(
+            E,
+            "failed to start daemon: Error initializing network controller: "
+            'error creating default "bridge" network: no pool',
+        ),
+    ),
     Case(
         "crash-loop",
         "unit.docker",
