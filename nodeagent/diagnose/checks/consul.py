@@ -128,9 +128,15 @@ def _config(facts: Facts) -> Iterator[Finding]:
         cause += "; Consul still runs, but would not restart"
         yield remark(cause, paths.CONSUL_CONFIG, fix=wake_agent(facts))
     else:
-        keys = blame_step(facts, "secrets", r"^write \S+/keys\.json")
-        config = blame_step(facts, "consul", r"^write \S+/consul\.json|refuses its new config")
-        yield from filter(None, (keys, config))
+        yield from _changed_files(facts)
+
+
+def _changed_files(facts: Facts) -> Iterator[Finding]:
+    """Name the file itself: of consul.json, the step first writes a copy for Consul to validate."""
+    for name, file in (("secrets", paths.CONSUL_KEYS), ("consul", paths.CONSUL_CONFIG)):
+        finding = blame_step(facts, name, rf"^write \S+/{file.name}")
+        if finding:
+            yield replace(finding, cause=f"{file} is not what the agent would write")
 
 
 # -- consul.disk

@@ -8,6 +8,7 @@ over, and what is not over is logged again within RECENT_S.
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 from nodeagent import paths
@@ -16,7 +17,7 @@ from nodeagent.diagnose.facts.peers import CONSUL_AGENT, CONSUL_LED, ConsulAgent
 from nodeagent.diagnose.facts.run import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import Process
 from nodeagent.diagnose.findings import Confidence, Facts, Finding, Severity
-from nodeagent.diagnose.steps import step_finding
+from nodeagent.diagnose.steps import find_step, step_finding
 from nodeagent.machine import consul_log
 from nodeagent.steps.consul_config import CONTAINER, SYSTEM_DOCKER
 
@@ -165,7 +166,14 @@ def blame_step(facts: Facts, name: str, matching: str) -> Finding | None:
     is_refused = agent.get("errors", {}).get("self", "").startswith("4")
     is_broken = not agent.get("leader") or is_refused or led.get("token", "").startswith("4")
     explains = CONSEQUENCES if is_broken else ()
-    return step_finding(facts, name, matching, explains, is_broken=is_broken)
+    finding = step_finding(facts, name, matching, explains, is_broken=is_broken)
+    reason = reason_of_end(facts)
+    if finding is None or not reason:
+        return finding
+    fix = finding.fix
+    if find_step(facts, name)["state"] == "due":  # its next start by itself may be far off
+        fix = (*fix, restart_consul(facts))
+    return replace(finding, evidence=(*finding.evidence, log_line(facts, reason)), fix=fix)
 
 
 def severity_of_other_node(facts: Facts) -> Severity:

@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.diagnose import diagnose
 from tests.unit.diagnose.cases import NOW, Case
-from tests.unit.diagnose.cases.consul import alter, trio, with_trio
+from tests.unit.diagnose.cases.consul import CONFIG_DUE, alter, down, trio, with_trio
 from tests.unit.diagnose.test_diagnose import facts_of
 
 
@@ -18,6 +18,13 @@ def advice(check: str, changes: dict[str, Any]) -> str:
     [found] = [result.finding for result in verdict.results if result.check.id == check]
     assert found is not None
     return "\n".join(found.fix)
+
+
+def test_only_a_consul_that_has_ended_is_restarted_for_its_new_file() -> None:
+    """One that runs is restarted by the agent, once it has validated the file."""
+    assert advice("consul.config", CONFIG_DUE) == "nodeagent resume"
+    ended = down("* invalid config key retry_joinn") | CONFIG_DUE
+    assert advice("consul.config", ended).endswith(" restart consul")
 
 
 WAITS = "Consul's quorum: 1 of 3 servers are alive"

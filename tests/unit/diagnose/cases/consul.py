@@ -164,7 +164,7 @@ ON_THIS_NODE = (
     Case(
         "keys-gone",
         "consul.config",
-        "yet to write /var/lib/nodeagent/consul/config/keys.json",
+        "keys.json is not what the agent would write",
         {**down("==> encrypt has invalid key"), **KEYS_DUE},
     ),
     Case(
