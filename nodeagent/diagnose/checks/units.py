@@ -289,7 +289,7 @@ def _reload(facts: Facts) -> Iterator[Finding]:
     """Until systemd reads a changed unit again, a restart uses the old one."""
     changed = []
     for unit, properties in sorted(facts[UNITS].items()):
-        if properties["NeedDaemonReload"] == "yes":
+        if properties.get("NeedDaemonReload") == "yes":
             changed.append(unit)
     if changed:
         yield warning(
