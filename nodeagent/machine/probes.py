@@ -8,7 +8,7 @@ machine; the tests of checks have one made of tables.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -48,6 +48,40 @@ class Answer:
     status: int
     headers: Mapping[str, str]  # names in lower case
     body: Any  # decoded if the server calls it JSON, else text
+
+
+@dataclass(frozen=True)
+class Place:
+    """A directory that somebody has to be able to use."""
+
+    path: str
+    source: str = ""  # of a container's: the path of this machine that it is to be
+    uid: int = 0
+    gid: int = 0
+    is_written: bool = True
+
+
+@dataclass(frozen=True)
+class Way:
+    """A container on a bridge, and a TCP port that it publishes; with 0, its own way out."""
+
+    bridge: str
+    address: str
+    inside: int = 0
+    port: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stage:
+    """As much of this machine's network as decides whether others and containers meet."""
+
+    card: str  # the interface at which other machines are
+    address: str  # of this machine there, such as 10.0.0.1/16
+    outsider: str  # the address of one of them
+    bridges: Mapping[str, str]  # this machine's address on each, likewise
+    settings: Mapping[str, str]  # by their paths below /proc/sys/
+    rules: Mapping[str, str]  # by the command that loads them
+    ways: Sequence[Way]
 
 
 class Probes(Protocol):
@@ -104,6 +138,18 @@ class Probes(Protocol):
         Returns the answers, sorted and separated by spaces, or why there are none: NXDOMAIN,
         SERVFAIL, timeout, refused, …
         """
+
+    def resolve(self, name: str) -> str:
+        """Look a name up as any program does: "" if it has an address, else the resolver's words.
+
+        This alone has no time-out but the resolver's own.
+        """
+
+    def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+        """Try to write a file without a name in each place; return what is wrong there, or ""."""
+
+    def rehearse(self, stage: Stage) -> list[str]:
+        """Try each way on a copy of the network; return what is wrong with it, or ""."""
 
     def certificates(self, pem: str) -> list[JsonObject]:
         """Describe each certificate in a text.

@@ -22,7 +22,7 @@ import ssl
 import stat as modes
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from nodeagent.errors import HostError, without_tokens
@@ -30,7 +30,7 @@ from nodeagent.machine import bolt, json_text
 from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.adapters.http_calls import SocketFile
 from nodeagent.machine.adapters.program import version_output
-from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Answer, Space, Stat
+from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
 
 MOST_ANSWER_BYTES = 4_194_304
 
@@ -245,6 +245,23 @@ class LocalProbes:
         for record_set in response.answer:
             records += map(str, record_set)
         return " ".join(sorted(records))
+
+    def resolve(self, name: str) -> str:
+        try:
+            socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            return getattr(error, "strerror", None) or str(error)
+        return ""
+
+    def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+        from nodeagent.machine.adapters.writes import try_writes
+
+        return try_writes(places, timeout_s * self.patience)
+
+    def rehearse(self, stage: Stage) -> list[str]:
+        from nodeagent.machine.adapters.rehearsal import rehearse
+
+        return rehearse(stage, self.patience)
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         from cryptography import x509

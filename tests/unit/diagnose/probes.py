@@ -6,12 +6,12 @@ tests/contract/test_probes.py holds `FakeProbes` to what the real probes answer.
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Answer, Space, Stat
+from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
 
 _NOW = 1.7e9  # in seconds since 1970
 
@@ -42,6 +42,9 @@ class FakeProbes:
     times: dict[str, Any] = field(default_factory=_times)
     network_interfaces: dict[str, dict[str, Any]] = field(default_factory=dict)
     listening_ports: list[dict[str, Any]] = field(default_factory=list)
+    resolved: dict[str, str] = field(default_factory=dict)  # by name; what is wrong, or ""
+    unwritable: dict[str, str] = field(default_factory=dict)  # why, by the path
+    closed_ways: dict[int, str] = field(default_factory=dict)  # why, by the published port
     machine_name: str = "server1"
     runs_as_root: bool = True
     patience: float = 1.0
@@ -98,6 +101,15 @@ class FakeProbes:
 
     def ask_dns(self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4) -> str:
         return self.dns_answers.get((name, kind), "NXDOMAIN")
+
+    def resolve(self, name: str) -> str:
+        return self.resolved.get(name, "Name or service not known")
+
+    def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+        return [self.unwritable.get(place.path, "") for place in places]
+
+    def rehearse(self, stage: Stage) -> list[str]:
+        return [self.closed_ways.get(way.port, "") for way in stage.ways]
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         return self.parsed_certificates[pem]
