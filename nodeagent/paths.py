@@ -77,6 +77,7 @@ CONSUL_UNIT = "nodeagent-consul.service"
 GRUB_UNIT = "nodeagent-grub.service"
 GUARD_UNIT = "nodeagent-guard.service"
 UPDATE_UNIT = "nodeagent-update.service"
+PICTURE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
 DNS_UNIT = "nodeagent-dns.service"
 IDENTITY_UNIT = "nodeagent-identity.service"
 AGENT_UNIT = "nodeagent.service"
@@ -106,6 +107,7 @@ KERNEL_REBOOT = STATE / "kernel-reboot"  # in which boot this node asked for its
 SWARM_MODE = STATE / "swarm-mode"  # classic or native: what this node became
 DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
+PICTURES = STATE / "pictures.json"  # of this node, for `diagnose` and `changes`: picture/album.py
 UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and done
 UPDATE_TURN = STATE / "update-turn"  # which turn it is to make use of
 UPDATE_ASKED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
@@ -116,6 +118,7 @@ COLD = STATE / "cold"  # what `recover` copied or set aside, by date
 ENGINE_RECORD = STATE / "engine-options.json"  # which options in daemon.json are the program's
 ORIGINALS = STATE / "originals"  # the owner's files as they were, and specs that were replaced
 ORIGINAL_DAEMON_JSON = ORIGINALS / "daemon.json"
+TAKEN_BACK = ORIGINALS / "taken-back"  # what `changes --take-back` replaced, by path and number
 ENGINE_REQUEST = STATE / "engine-request.pem"  # a worker's key, and what the servers are to sign
 ENGINE_SIGNED = STATE / "engine-signed.pem"  # what they answered: certificate, key, CAs
 
@@ -149,6 +152,7 @@ STEPS_SOCKET = RUN / "steps.sock"  # where the agent tells how its steps stand
 PLAN_SOCKET = RUN / "plan.sock"  # and here what they would change
 LOCK = RUN / "lock"  # locked during a round
 ALIVE = RUN / "alive"  # locked by the agent as long as it lives
+PICTURES_LOCK = RUN / "pictures-lock"  # locked while PICTURES is brought up to date
 REBOOT_ASKED = RUN / "reboot-asked"
 
 # What is true for one boot: work that was begun. A step writes the file before a change that takes

@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 
 from nodeagent.diagnose.findings import Facts
-from nodeagent.diagnose.redaction import Redactor
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.redaction import Redactor
 
 FORMAT = 1  # of the object around facts and verdict, which have versions of their own
 

@@ -31,10 +31,10 @@ from nodeagent.diagnose.findings import (
     matches,
 )
 from nodeagent.diagnose.judge import judge
-from nodeagent.diagnose.redaction import Redactor
 from nodeagent.errors import Exit
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes import Probes
+from nodeagent.machine.redaction import Redactor
 from nodeagent.machine.terminal_text import one_line, own
 
 PAGES = Path(__file__).parents[1] / "data" / "diagnose"  # a page for each check, by its id

@@ -12,8 +12,8 @@ from nodeagent import cli
 from nodeagent.diagnose import bundle, diagnose
 from nodeagent.diagnose.checks import CHECKS
 from nodeagent.diagnose.findings import Facts
-from nodeagent.diagnose.redaction import Redactor
 from nodeagent.errors import Exit
+from nodeagent.machine.redaction import Redactor
 from tests.unit.diagnose.test_diagnose import GOLDEN, healthy
 
 SECRETS = {
