@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from nodeagent.discovery import beside
+from nodeagent import paths
+from nodeagent.discovery import beside, set_aside
 from nodeagent.discovery.published import is_known, setting
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
@@ -26,6 +27,7 @@ from nodeagent.steps.kv_keys import Keys
 log = logging.getLogger(__name__)
 
 LOOK_S = 60.0  # between looks without news; after a failure, too
+NODES_S = 2.0  # at least, between two looks at the list of nodes, which may be long
 PAUSE_S = 0.1  # at least, between two looks: the managers note much when many tasks start
 
 
@@ -79,6 +81,7 @@ class Publisher:
     containers: Containers
     _spec: Spec | None = None
     _news: threading.Event = field(default_factory=threading.Event)
+    _nodes_seen_at: float = float("-inf")  # by the monotonic clock
 
     def follow(self, spec: Spec) -> None:
         """Do as this spec says from now on; any thread can call it."""
@@ -93,14 +96,31 @@ class Publisher:
         beside.keep_up(self._settle_always, stop)
 
     def _settle_always(self, stop: threading.Event) -> None:
+        has_seen_nodes = True
         while not stop.is_set():
-            self._news.wait(LOOK_S)
+            self._news.wait(LOOK_S if has_seen_nodes else NODES_S)
             self._news.clear()
             try:
-                self.settle()
+                has_seen_nodes = True
+                has_seen_nodes = self.look()
             except HostError as error:
                 log.debug("%s", error)
             stop.wait(PAUSE_S)
+
+    def look(self) -> bool:
+        """Write down the services, and who is drained; return False where that has to wait."""
+        spec = self._spec
+        if spec is None or not spec.is_server:
+            return True
+        if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
+            return True  # a call would start an Engine that somebody has stopped
+        self.settle()
+        now = self.host.clock.monotonic()
+        if now - self._nodes_seen_at < NODES_S:
+            return False
+        self._nodes_seen_at = now
+        set_aside.settle(self.host, Keys(spec.key_prefix))
+        return True
 
     def settle(self) -> None:
         """Write the services down, if they have changed; raises HostError where no manager is.

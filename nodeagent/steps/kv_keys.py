@@ -42,6 +42,11 @@ class Keys:
         return f"{self.prefix}worker/updates"
 
     @property
+    def set_aside(self) -> str:
+        """The nodes that somebody has drained or paused in the Swarm, which workers cannot see."""
+        return f"{self.prefix}worker/set-aside"
+
+    @property
     def releases(self) -> str:
         """The prefix of the releases that servers have for all nodes."""
         return f"{self.prefix}worker/releases/"
@@ -82,6 +87,18 @@ class Keys:
     def timeline(self, node: str) -> str:
         """What its last boot's time went into."""
         return f"{self.of_node(node)}timeline"
+
+    def changes(self, node: str) -> str:
+        """The last changes of this node, for people."""
+        return f"{self.of_node(node)}changes"
+
+    def sketch(self, role: str) -> str:
+        """What a node of this role is like while it is well. Servers write it."""
+        return f"{self.prefix}worker/sketch" if role == "worker" else f"{self.prefix}servers-sketch"
+
+    def offered_sketch(self, node: str) -> str:
+        """Where a worker puts its own, for a server to pass it on."""
+        return f"{self.of_node(node)}sketch"
 
     def gone(self, node: str) -> str:
         """For how long this node has been seen to be gone."""

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
+from nodeagent import paths
+from nodeagent.discovery import set_aside
 from nodeagent.discovery.everywhere import Publisher, dump, parse
 from nodeagent.discovery.registrar import GRACE_S
 from nodeagent.errors import HostError
 from nodeagent.machine.containers import Published, RunningContainer, read_service
-from nodeagent.machine.model import EVERYWHERE_ID_PREFIX, JsonObject
+from nodeagent.machine.model import EVERYWHERE_ID_PREFIX, JsonObject, Op
 from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.updates.records import Turn
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.discovery.test_registrar import FakeContainers, make
 from tests.unit.fakes import Machine, World
@@ -174,3 +178,60 @@ def test_an_older_view_of_the_swarm_does_not_win(world: World) -> None:
     slow.engine.swarm_published = ask_slowly  # type: ignore[method-assign]
     publisher(slow).settle()
     assert json.loads(published(world))[0]["name"] == "newer"
+
+
+KEYS = Keys("nodeagent/demo/")
+
+
+def drain(world: World, availability: str = "drain") -> tuple[Machine, str]:
+    """Do so to a worker; return a manager, and that worker's name."""
+    server = next(machine for machine in world.machines.values() if machine.spec.is_server)
+    worker = next(node for node in server.host.engine.swarm_nodes() if node.role == "worker")
+    server.host.engine.swarm_change(worker.id, availability=availability)
+    return server, worker.name
+
+
+def noted(server: Machine) -> set_aside.Record:
+    set_aside.settle(server.host, KEYS)
+    entry = server.host.consul.get(KEYS.set_aside).get(KEYS.set_aside)
+    return set_aside.parse(entry.value if entry else "")
+
+
+def test_who_is_drained_is_noted_with_the_time_at_which_it_was_first_seen(world: World) -> None:
+    server, name = drain(world)
+    record = {name: ("drain", server.host.clock.now())}
+    assert noted(server) == record
+    server.host.clock.wait(5)
+    assert noted(server) == record
+    drain(world, "active")
+    assert noted(server) == {}
+
+
+@pytest.mark.parametrize("reason", ["updated", "leaves"])
+def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None:
+    server, name = drain(world)
+    turn = Turn(node=name, phase="drain", availability="active").dump()
+    notes = {"updated": Op("set", KEYS.update_turn, turn), "leaves": Op("set", KEYS.leaving(name))}
+    server.host.consul.transact(notes[reason])
+    assert noted(server) == {}
+
+
+def test_an_engine_that_is_stopped_is_not_asked(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its socket would start it."""
+    server, _ = drain(world)
+    asked: list[str] = []
+
+    def ask(call: str) -> tuple[()]:
+        asked.append(call)
+        return ()
+
+    for call in ("swarm_published", "swarm_nodes"):
+        monkeypatch.setattr(server.host.engine, call, partial(ask, call))
+    made = publisher(server)
+    assert [made.look(), made.look()] == [True, False], "the nodes are not asked again at once"
+    assert asked == ["swarm_published", "swarm_nodes", "swarm_published"]
+    server.host.systemd.stop(paths.ENGINE_UNIT)
+    made.look()
+    assert len(asked) == 3
