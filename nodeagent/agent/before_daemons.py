@@ -52,6 +52,7 @@ _IN_STATE = (  # below paths.STATE
     paths.ENGINE_SIGNED,
     paths.PAUSED,  # whoever paused the original meant that one
     paths.TIMELINE,
+    paths.PICTURES,
     paths.UPDATES,
     paths.UPDATE_TURN,
     paths.UPDATE_ASKED,

@@ -22,6 +22,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.agent import metrics
 from nodeagent.agent.pace import Pace
+from nodeagent.agent.pictures import Pictures
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.timeline import Timeline
 from nodeagent.converge import pause
@@ -103,6 +104,7 @@ class Loop:
     jitter: Callable[[float, float], float] = random.uniform  # keeps nodes from acting in step
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None
+    pictures: Pictures | None = None
     followers: Sequence[Callable[[Spec], None]] = ()  # each gets the present spec, each round
     changes_made: int = 0
     _diagnosed_at: float = field(default=float("-inf"), init=False)  # by the monotonic clock
@@ -172,6 +174,8 @@ class Loop:
         self.host.systemd.notify(STATUS=sentence, WATCHDOG="1")
         if self.timeline:
             self.timeline.settle(cycle)
+        if self.pictures:
+            self.pictures.settle(is_ready=cycle.is_ready and not cycle.paused)
 
     def _pause_s(self, cycle: Cycle, trouble_s: float) -> float:
         pause_s = SETTLED_S

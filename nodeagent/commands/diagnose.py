@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb, seconds
+from nodeagent.commands.changes import add_like_option, read_sketch
 from nodeagent.errors import Exit, HostError, UsageError
 from nodeagent.machine import json_text
 
@@ -40,8 +41,9 @@ def add_to(verbs: Any) -> None:
         "--all", action="store_true", help="every finding, also those for information only"
     )
     verb.add_argument(
-        "--deep", action="store_true", help="probe overlay networks, too, for up to 30 s"
+        "--deep", action="store_true", help="try more of overlay networks, for up to 30 s"
     )
+    add_like_option(verb)
     verb.add_argument(
         "--only",
         action="append",
@@ -130,17 +132,22 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
     """
     from nodeagent.commands.node import ask_steps
     from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose.facts import Comparison, Context
     from nodeagent.machine.adapters.probes import LocalProbes
 
     # Read once, for the file may be a pipe.
     bundled_facts = _read_bundle(arguments.facts) if arguments.facts else None
+    comparison = Comparison(sibling=read_sketch(arguments.like) if arguments.like else None)
     deadline = time.monotonic() + (arguments.wait or 0)  # without --wait, there is one look
     last_sentence = ""
     while True:
         began = time.monotonic()
         facts = bundled_facts
         if facts is None:
-            facts = diagnose.look(LocalProbes(), is_deep=arguments.deep, ask_steps=ask_steps)
+            context = Context(
+                LocalProbes(), is_deep=arguments.deep, ask_steps=ask_steps, comparison=comparison
+            )
+            facts = diagnose.look(context, only=arguments.only)
         verdict = diagnose.diagnose(facts, only=arguments.only)
         took_s = time.monotonic() - began
         if verdict.outcome == "ok" or time.monotonic() >= deadline:

@@ -25,6 +25,7 @@ VERBS = {
     "reset": Verb("reset", "remove nodeagent and all it made, and restore the owner's files"),
     "status": Verb("status", "show the state of this node"),
     "diagnose": Verb("diagnose", "say in one line why this node misbehaves; change nothing"),
+    "changes": Verb("changes", "show what has changed on this node since it was last well"),
     "timeline": Verb("timeline", "show where the time of a boot went, until the node was ready"),
     "update": Verb("update", "show which updates are due in the cluster, or have them made now"),
     "services": Verb("services", "list the containers of all nodes that publish a port"),
@@ -57,4 +58,5 @@ VERBS = {
     "update-here": Verb(
         "update_here", "update this machine in its turn; nodeagent-update.service runs it"
     ),
+    "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
 }

@@ -7,7 +7,7 @@
 | `judge.py` | runs the checks, and tells the cause from the rest |
 | `steps.py` | what the agent's own steps say |
 | `checks/` | the checks: facts in, findings out |
+| `explain.py` | adds to a finding the change that explains it |
 | `diagnose.py` | both together, and the verdict in words |
 | `bundle.py` | facts in a file, for another machine to judge |
-| `redaction.py` | takes secrets out of all that is shown |
 """

@@ -18,7 +18,9 @@ from pathlib import Path
 from nodeagent import __version__
 from nodeagent.diagnose.advice import ENGINE_OPTIONS, spare_engine
 from nodeagent.diagnose.checks import CHECKS, SOURCES
-from nodeagent.diagnose.facts import AskSteps, Context, collect
+from nodeagent.diagnose.explain import with_changes
+from nodeagent.diagnose.facts import Context, collect
+from nodeagent.diagnose.facts.before import CHANGES
 from nodeagent.diagnose.findings import (
     SCHEMA_VERSION,
     Check,
@@ -33,7 +35,6 @@ from nodeagent.diagnose.findings import (
 from nodeagent.diagnose.judge import judge
 from nodeagent.errors import Exit
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes import Probes
 from nodeagent.machine.redaction import Redactor
 from nodeagent.machine.terminal_text import one_line, own
 
@@ -53,6 +54,7 @@ EXITS: Mapping[Outcome, Exit] = {
     "warn": Exit.WARNINGS,
     "incomplete": Exit.INCOMPLETE,
 }
+SET_ASIDE = ("ag.paused", "use.aside")  # what these have to say is always shown
 MOST_SHOWN = 3  # findings without --all, and skipped checks that are named
 # Of an outcome or a status, by SGR codes (console_codes(4)).
 COLOURS = {
@@ -103,15 +105,21 @@ class _Terminal:
         return [coloured_line, *other_lines]
 
 
-def look(probes: Probes, *, is_deep: bool = False, ask_steps: AskSteps | None = None) -> Facts:
+def look(context: Context, *, only: Iterable[str] = ()) -> Facts:
     """Collect all facts of this machine, scrubbed of whatever looks like a secret.
 
-    `ask_steps` has the agent's steps tell how they stand, and changes nothing.
-
-    It takes up to 2 s, and with `is_deep`, which also pings through overlay networks, up to 30 s.
+    It takes up to 2 s where something is broken that `only` asks for. Else a trial that waits for
+    another machine is given up to 12 s.
     """
-    context = Context(probes, is_deep=is_deep, ask_steps=ask_steps)
-    facts = collect(SOURCES, context)
+
+    def is_enough(facts: Facts) -> bool:
+        verdict = diagnose(facts, only=only)
+        if verdict.outcome in ("fail", "converging"):
+            return True
+        lacks_changes = verdict.outcome == "warn" and facts.known(CHANGES) is None
+        return not verdict.count("unknown") and not lacks_changes
+
+    facts = collect(SOURCES, context, is_enough)
     redactor = Redactor()
     sources = redactor.value(facts.sources)
     unknown = redactor.value(facts.unknown)
@@ -126,6 +134,7 @@ def diagnose(facts: Facts, *, only: Iterable[str] = ()) -> Verdict:
     spec = facts.maybe("spec")
     muted = spec.get("muted", ())
     verdict = judge(CHECKS, facts, only=only, muted=muted)
+    verdict = with_changes(verdict, facts)
     options = judge(CHECKS, facts, only=(ENGINE_OPTIONS,))
     return spare_engine(verdict, options, facts)
 
@@ -176,6 +185,9 @@ def text(verdict: Verdict, columns: int, took_s: float, *, is_all: bool, paint: 
     most_shown = len(results) if is_all else MOST_SHOWN
     for result in results[:most_shown]:
         lines += _finding_lines(result, terminal)
+    for result in verdict.results:
+        if result.status == "info" and result.check.id in SET_ASIDE and not is_all:
+            lines += _finding_lines(result, terminal)
     left_out = len(results) - most_shown
     if left_out > 0:
         lines += ["", f"{left_out} more: nodeagent diagnose --all"]

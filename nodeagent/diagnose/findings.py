@@ -33,13 +33,13 @@ Outcome = Literal["ok", "converging", "warn", "fail", "incomplete"]
 
 SCHEMA_VERSION = 1  # of facts and of the verdict as JSON (docs/diagnose.schema.json)
 # The order of blame: what stands further left breaks what stands further right.
-LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent")
+LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent", "use")
 
 # What commands do to what runs, the worst first. `stops` is for what somebody else may need.
 RISKS: tuple[tuple[Risk, re.Pattern[str]], ...] = (
     (
         "stops",
-        re.compile(r"systemctl stop (?!docker|nodeagent)|\bkill \d|DROP$|swarm leave"),
+        re.compile(r"systemctl stop (?!docker|nodeagent)|\bkill \d| -I .*DROP$|swarm leave"),
     ),
     (
         "restarts",
@@ -113,11 +113,18 @@ class Facts(Mapping[str, Any]):
         value: JsonObject = self.sources.get(name) or {}
         return value
 
-    def newer(self, name: str, default: Any) -> Any:
+    @overload
+    def newer(self, source: Fact[Value], default: Value) -> Value: ...
+
+    @overload
+    def newer(self, source: str, default: Any) -> Any: ...
+
+    def newer(self, source: Fact[Any] | str, default: Any) -> Any:
         """Return what a source says, or `default` in facts of a release that did not have it.
 
         Raises NotKnownError if it could not be read.
         """
+        name = source if isinstance(source, str) else source.name
         if name in self.sources or name in self.unknown:
             return self[name]
         return default
@@ -157,6 +164,7 @@ class Finding:
     explains: Patterns = ()  # checks whose findings follow from it
     may_pass: bool = False  # within seconds, by itself: until then it is nobody's fault
     lasts: bool = False  # it does not settle by itself, also on a node that is coming up
+    marks: str = ""  # more words by which a change is known to concern it: see explain.py
     layer: str = ""  # one of LAYERS, where the fault is in another one than its check
 
     @property

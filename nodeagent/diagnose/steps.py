@@ -8,13 +8,12 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterator
-from functools import partial
 
 from nodeagent import paths
 from nodeagent.diagnose.facts.run import STATUS, UNITS
 from nodeagent.diagnose.facts.steps import STEPS, StepRow
 from nodeagent.diagnose.facts.units import AGENT
-from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, Patterns, note
+from nodeagent.diagnose.findings import LAYERS, Facts, Finding, Patterns, note
 
 # Where the fault is that a step reports. Of two findings in one layer, that of a check comes first.
 STEP_LAYERS = {
@@ -62,21 +61,6 @@ def find_step(facts: Facts, name: str) -> StepRow:
         if each["name"] == name:
             return each
     return {}
-
-
-def by_step(
-    check_id: str,
-    layer: str,
-    about: str,
-    step: str,
-    *,
-    matching: str = "",
-    explains: Patterns = (),
-    requires: tuple[str, ...] = (),
-) -> Check:
-    """Declare a check whose subject a step judges already: see `step_findings`."""
-    judge = partial(step_findings, name=step, matching=matching, explains=explains)
-    return Check(check_id, layer, about, judge, requires)
 
 
 def step_findings(

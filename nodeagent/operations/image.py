@@ -181,6 +181,8 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
         ),
         "it is about this machine, not about its clones": (
             paths.TIMELINE,
+            paths.PICTURES,
+            paths.TAKEN_BACK,
             logs / "journal/*",
             logs / "*.log",
             logs / "*.log.*",

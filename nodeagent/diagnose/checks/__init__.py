@@ -22,8 +22,9 @@ from nodeagent.diagnose.checks import (
     run,
     swarm,
     units,
+    use,
 )
-from nodeagent.diagnose.facts import Source, engine_config
+from nodeagent.diagnose.facts import Source, before, engine_config, meant, trials
 from nodeagent.diagnose.facts import consul as consul_facts
 from nodeagent.diagnose.facts import containers as containers_facts
 from nodeagent.diagnose.facts import databases as databases_facts
@@ -33,7 +34,6 @@ from nodeagent.diagnose.facts import network as network_facts
 from nodeagent.diagnose.facts import overlay as overlay_facts
 from nodeagent.diagnose.facts import packages as packages_facts
 from nodeagent.diagnose.facts import peers as peers_facts
-from nodeagent.diagnose.facts import recent as recent_facts
 from nodeagent.diagnose.facts import run as run_facts
 from nodeagent.diagnose.facts import steps as steps_facts
 from nodeagent.diagnose.facts import swarm as swarm_facts
@@ -43,7 +43,6 @@ from nodeagent.diagnose.findings import Check
 SOURCES: tuple[Source[Any], ...] = (
     *run_facts.SOURCES,
     *steps_facts.SOURCES,
-    *recent_facts.SOURCES,
     *host_facts.SOURCES,
     *packages_facts.SOURCES,
     *databases_facts.SOURCES,
@@ -56,6 +55,9 @@ SOURCES: tuple[Source[Any], ...] = (
     *engine_facts.SOURCES,
     *swarm_facts.SOURCES,
     *overlay_facts.SOURCES,
+    *before.SOURCES,
+    *trials.SOURCES,
+    *meant.SOURCES,
 )
 
 CHECKS: tuple[Check, ...] = (
@@ -72,4 +74,5 @@ CHECKS: tuple[Check, ...] = (
     *engine.CHECKS,
     *swarm.CHECKS,
     *agent.CHECKS,
+    *use.CHECKS,
 )

@@ -173,7 +173,7 @@ def _status(facts: Facts) -> Iterator[Finding]:
             sentence = f"{steps[0]['state']} at {steps[0]['name']}: {steps[0]['sentence']}"
         yield Finding(
             cause=f"cause unknown; for {stuck_s:.0f} s the agent says: {sentence}"[:200],
-            evidence=(*open_steps, *_last_words(facts), *_last_changes(facts)),
+            evidence=(*open_steps, *_last_words(facts)),
             fix=("journalctl -b -u nodeagent", "nodeagent plan"),
             confidence="possible",
         )
@@ -183,19 +183,6 @@ def _last_words(facts: Facts) -> list[str]:
     """Return the last line of each daemon that does not run."""
     logs = facts.known(UNIT_LOGS) or {}
     return [f"{unit}: {lines[-1]}"[:200] for unit, lines in logs.items() if lines]
-
-
-def _last_changes(facts: Facts) -> list[str]:
-    """Return what was changed on the machine last, where the cause may be."""
-    recent = facts.maybe("recent")
-    now = facts[CLOCK]["now"]
-    changes = []
-    for path, changed_at in recent.get("files", [])[:3]:
-        minutes = (now - changed_at) / 60
-        changes.append(f"changed {minutes:.0f} min ago: {path}")
-    if recent.get("package"):
-        changes.append(f"the last package: {recent['package']}")
-    return changes
 
 
 def _origin(facts: Facts, step: str) -> tuple[str, ...]:

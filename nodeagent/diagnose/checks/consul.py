@@ -26,6 +26,7 @@ from nodeagent.diagnose.checks.consul_evidence import (
     blame_port_holder,
     blame_step,
     is_down,
+    is_restarted,
     log_line,
     messages_of_taken_ports,
     own_of,
@@ -342,7 +343,7 @@ def _http(facts: Facts) -> Iterator[Finding]:
     elif http != "ok":
         # It follows from whatever else keeps Consul from running.
         cause = f"Consul does not answer on 127.0.0.1:8500: {http}"
-        yield blame(cause, fix=restart_consul(facts), explains=())
+        yield blame(cause, fix=restart_consul(facts), explains=(), may_pass=is_restarted(facts))
 
 
 def _why_silent(facts: Facts, listener: Process) -> tuple[str, str]:

@@ -85,10 +85,15 @@ def recent_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> l
     return [message for message in recent if re.search(pattern, message)]
 
 
+def is_restarted(facts: Facts) -> bool:
+    """Whether Consul's unit has only just been started, or told to stop."""
+    return agent_of(facts).get("unit_age_s", ELECTION_S) < ELECTION_S
+
+
 def is_electing(facts: Facts) -> bool:
     """Whether an election has only begun: Consul was just started, or just missed its leader."""
     status = facts.known(CONSUL_STATUS) or {}
-    if status.get("age_s", ELECTION_S) < ELECTION_S:
+    if status.get("age_s", ELECTION_S) < ELECTION_S or is_restarted(facts):
         return True
     return bool(recent_messages(facts, "(?i)heartbeat timeout reached", ELECTION_S))
 

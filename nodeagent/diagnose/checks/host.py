@@ -44,7 +44,7 @@ GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
 # disk.
 WRITERS = (
-    *("unit.*", "consul.*", "swarm.*", "ag.status", "ag.silent"),
+    *("unit.*", "consul.*", "swarm.*", "ag.status", "ag.silent", "use.disks"),
     *("eng.socket", "eng.dataroot", "eng.storage", "eng.containers", "eng.containerd"),
 )
 # The checks that fail on a machine that the rest of its cluster does not understand.

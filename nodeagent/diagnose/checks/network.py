@@ -183,7 +183,7 @@ def _leads_outside(card: str) -> bool:
     return card != "lo" and not card.startswith(DOCKERS)
 
 
-def _mtu(facts: Facts) -> Iterator[Finding]:
+def narrow_card(facts: Facts) -> Iterator[Finding]:
     """The interface may carry smaller packets than overlay networks send: big answers hang."""
     name, card = _cluster_card(facts)
     mtu = card["mtu"] if card else 0
@@ -196,6 +196,7 @@ def _mtu(facts: Facts) -> Iterator[Finding]:
                 f"{DRIVER_MTU}: {sent_bytes}, by default or in {paths.DAEMON_JSON}",
             ),
             fix=(create_overlay(mtu),),
+            explains=("swarm.overlay",),
         )
 
 
@@ -620,7 +621,7 @@ def _by_protocol(ports: Iterable[str]) -> dict[str, str]:
 
 CHECKS = (
     settling("host.net.address", "host", "the cluster address is on an interface", _address),
-    Check("host.net.mtu", "host", "overlay networks fit into the network's packets", _mtu),
+    Check("host.net.mtu", "host", "overlay networks fit into the network's packets", narrow_card),
     settling("host.net.route", "host", "routes lead to the other machines", _route),
     Check("host.net.ports", "host", "no other program has a port that the node needs", _ports),
     Check("host.net.firewall", "host", "no local rule drops what the cluster needs", _firewall),

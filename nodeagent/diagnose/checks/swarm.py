@@ -13,10 +13,11 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 
 from nodeagent.diagnose.checks.consul_evidence import RECOVER
-from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay
+from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay, narrow_card
 from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
     SWARM_CONTAINERS,
@@ -296,7 +297,9 @@ def _overlay(facts: Facts) -> Iterator[Finding]:
     for most_bytes, pings in sorted(pings_by_size.items()):
         if most_bytes:
             effect = f"lose packets of more than {most_bytes} bytes"
-            yield _parted(pings, effect, create_overlay(most_bytes + VXLAN_BYTES))
+            finding = _parted(pings, effect, create_overlay(most_bytes + VXLAN_BYTES))
+            is_foreseen = any(narrow_card(facts))  # and common: that check says what to do
+            yield replace(finding, severity="warn") if is_foreseen else finding
         else:
             effect = "do not reach each other: VXLAN (UDP 4789) is dropped on the way"
             yield _parted(pings, effect, OPEN)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import queue
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -24,6 +24,7 @@ from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes import Probes
+from nodeagent.picture.siblings import Sketch
 from nodeagent.spec.address import kept_address
 from nodeagent.spec.metadata import known
 from nodeagent.spec.spec import Spec, load
@@ -35,6 +36,7 @@ AskSteps = Callable[[Tell], object]
 
 NOTHING_MATCHES = "exit status 1"  # of journalctl -g; where it cannot look, it says why
 TOTAL_TIMEOUT_S = 1.6  # with what starting Python takes, below the 2 s that diagnose may take
+SLOW_TIMEOUT_S = 12.0  # for trials that wait for others, on a node where nothing else is broken
 DEEP_TIMEOUT_S = 28.0  # the same below 30 s, for `diagnose --deep`
 
 # All units on which a node depends, and the properties that some source or check uses.
@@ -74,6 +76,15 @@ UNIT_PROPERTIES = (
 )
 
 
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """With what the node is compared, if not just with itself when it was last well."""
+
+    sibling: Sketch | None = None  # `diagnose --like`
+    is_forgetful: bool = False  # with nothing: its owner says that it is as he wants it
+    tries_all: bool = False  # also what did not work before, to learn what works now
+
+
 class Context:
     """What every source gets: probes, and what several sources need.
 
@@ -82,12 +93,28 @@ class Context:
     """
 
     def __init__(
-        self, probes: Probes, *, is_deep: bool = False, ask_steps: AskSteps | None = None
+        self,
+        probes: Probes,
+        *,
+        is_deep: bool = False,
+        ask_steps: AskSteps | None = None,
+        comparison: Comparison = Comparison(),
     ) -> None:
         self.probes = probes
         self.ask_steps = ask_steps
         self.is_deep = is_deep  # `diagnose --deep`: sources may take DEEP_TIMEOUT_S
+        self.comparison = comparison
         self._lock = threading.Lock()
+        self._once: dict[object, tuple[threading.Lock, list[Any]]] = {}
+
+    def once(self, read: Callable[[Context], Value]) -> Value:
+        """Return what `read` returns, which is called for the first source that asks."""
+        lock, values = self._once.setdefault(read, (threading.Lock(), []))
+        with lock:
+            if not values:
+                values.append(read(self))
+        value: Value = values[0]
+        return value
 
     def text(self, path: object) -> str:
         """Return what a file holds; "" if it is not there."""
@@ -235,12 +262,18 @@ class Source(Fact[Value]):
     """One thing to look at. `read` returns plain JSON, or raises HostError for why it cannot."""
 
     read: Callable[[Context], Value]
+    is_slow: bool = False  # it may wait for other machines, or for a disk
 
 
-def collect(sources: Sequence[Source[Any]], context: Context) -> Facts:
+def collect(
+    sources: Sequence[Source[Any]],
+    context: Context,
+    is_enough: Callable[[Facts], bool] = lambda _: True,
+) -> Facts:
     """Read all sources at the same time. What fails or is late is unknown, with the reason.
 
     The time is limited for all together: TOTAL_TIMEOUT_S, or longer on a machine that is busy.
+    Slow sources are waited for until SLOW_TIMEOUT_S, unless what is known by then `is_enough`.
     """
     answers: queue.Queue[Reading] = queue.Queue()
     clock = context.probes.clock
@@ -252,23 +285,49 @@ def collect(sources: Sequence[Source[Any]], context: Context) -> Facts:
         )
         thread.start()
 
-    limit_s = TOTAL_TIMEOUT_S * context.probes.patience
-    if context.is_deep:
-        limit_s = DEEP_TIMEOUT_S
-    values: JsonObject = {}
-    unknown = {source.name: f"no answer within {limit_s:g} s" for source in sources}
-    for _ in sources:
-        remaining_s = limit_s - (clock()["uptime_s"] - began_s)
-        try:
-            name, value, problem = answers.get(timeout=max(remaining_s, 0.001))
-        except queue.Empty:
-            break
-        if problem:
-            unknown[name] = problem
-        else:
-            values[name] = value
-            del unknown[name]
-    return Facts(values, unknown)
+    facts = Facts({}, {})
+    pending = {source.name for source in sources}
+
+    def wait_for(names: set[str], limit_s: float) -> None:
+        facts.unknown.update(dict.fromkeys(pending & names, f"no answer within {limit_s:g} s"))
+        while pending & names:
+            remaining_s = limit_s - (clock()["uptime_s"] - began_s)
+            try:
+                name, value, problem = answers.get(timeout=max(remaining_s, 0.001))
+            except queue.Empty:
+                return
+            pending.remove(name)
+            if problem:
+                facts.unknown[name] = problem
+            else:
+                facts.sources[name] = value
+                del facts.unknown[name]
+
+    patience = context.probes.patience
+    wait_for(set(pending), DEEP_TIMEOUT_S if context.is_deep else TOTAL_TIMEOUT_S * patience)
+    slow = {source.name for source in sources if source.is_slow}
+    if pending & slow and not context.is_deep and not is_enough(facts):
+        wait_for(slow, SLOW_TIMEOUT_S * patience)
+    return facts
+
+
+def at_once(
+    ask: Callable[[str], Value], questions: Iterable[str], limit_s: float
+) -> dict[str, Value]:
+    """Ask all at the same time, and return the answers that have come in time."""
+    answers: dict[str, Value] = {}
+    asked = list(questions)
+    is_over = threading.Event()
+
+    def answer(question: str) -> None:
+        answers[question] = ask(question)
+        if len(answers) == len(asked):
+            is_over.set()
+
+    for question in asked:
+        threading.Thread(target=answer, args=(question,), daemon=True).start()
+    is_over.wait(limit_s if asked else 0)
+    return dict(answers)
 
 
 def _read(source: Source[Any], context: Context, answers: queue.Queue[Reading]) -> None:

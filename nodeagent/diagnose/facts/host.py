@@ -101,7 +101,8 @@ def _disks(context: Context) -> Disks:
 def _places(context: Context) -> dict[str, FileSystem]:
     roots = ("/", data_root(context), _containerd_root(context))
     places = {}
-    for directory in (*roots, str(paths.STATE), JOURNAL, "/run", str(paths.RUN)):
+    logs = (JOURNAL, f"{data_root(context)}/containers")
+    for directory in (*roots, str(paths.STATE), *logs, "/run", str(paths.RUN)):
         space = context.probes.space(directory)
         if space is not None:
             places[directory] = cast(FileSystem, vars(space))

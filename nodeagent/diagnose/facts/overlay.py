@@ -10,19 +10,19 @@ than VXLAN sends: all nodes stay ready.
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import NamedTuple
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import DEEP_TIMEOUT_S, Context, Source, at_once
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes import Probes
 
 SPACES = "/run/docker/netns"  # the Engine's network namespaces, an overlay network's with a hyphen
-MOST_NODES = 20  # that are asked
+MOST_WAYS = 30  # that are tried: each is one node in one network
+MOST_DEEP_WAYS = 200
 MOST_ENDS = 3  # that are tried on each of them
 SMALL = 500  # bytes: what every network carries
 SIZES = (1410, 1400, 1350, 1230)  # what VXLAN leaves of the MTUs that clouds and tunnels have
@@ -39,54 +39,57 @@ class Way(NamedTuple):
 class End(NamedTuple):
     """A container's address on another node, and how to get there."""
 
+    node: str
     address: str
     way: Way
 
 
 def _overlay(context: Context) -> JsonObject:
-    """Of each other node an address, the MTU, and the biggest packet that comes back (0: none)."""
+    """Of each node in each network an address, the MTU, and the biggest packet that comes back.
+
+    That is 0 where none does.
+    """
     probes = context.probes
-    if not context.is_deep:
-        return {}
-    ends: dict[str, list[End]] = {}
-    if probes.stat(SPACES):  # which only root may ask
-        ends = _ends(probes)
-    asked_nodes = sorted(ends)[:MOST_NODES]
+    ends = _ends(context) if probes.stat(SPACES) else {}  # which only root may ask
+    asked = sorted(ends)[: MOST_DEEP_WAYS if context.is_deep else MOST_WAYS]
+    errors: list[HostError] = []
 
-    def reached(node: str) -> JsonObject:
-        tried_ends = ends[node][:MOST_ENDS]
-        return _reached(probes, node, tried_ends)
+    def reached(name: str) -> JsonObject:
+        try:
+            return _reached(probes, ends[name][:MOST_ENDS])
+        except HostError as error:
+            errors.append(error)
+            return {}
 
-    with ThreadPoolExecutor(MOST_NODES) as pool:
-        results = pool.map(reached, asked_nodes)
-        nodes = list(filter(None, results))
-    if not nodes:
-        raise HostError("ping through", "overlay networks", "none has another node that answers")
+    results = at_once(reached, asked, DEEP_TIMEOUT_S)
+    if errors and context.is_deep:
+        raise errors[0]
+    if errors:
+        return {}  # there is no ping, for one
     return {
-        "nodes": nodes,
-        "left_out": len(ends) - len(asked_nodes),
+        "nodes": [results[name] for name in asked if results.get(name)],
+        "left_out": len(ends) - len(asked),
     }
 
 
-def _ends(probes: Probes) -> dict[str, list[End]]:
-    """Return what is on each other node, by the tables that the Engine keeps for the kernel."""
+def _ends(context: Context) -> dict[str, list[End]]:
+    """Return what is on each other node in each network, by the tables that the Engine keeps."""
+    probes = context.probes
     spaces = probes.glob(f"{SPACES}/*")
     overlays = [space for space in spaces if "-" in space]
-    containers = [space for space in spaces if "-" not in space]
-    ways = _ways(probes, containers)
+    entrances = [space for space in spaces if "-" not in space]
+    if not context.is_deep and context.mode != "classic":
+        entrances = [space for space in entrances if "_" in space]  # ingress_sbox, lb_…
+    ways = _ways(probes, entrances) if overlays else {}
     ends: dict[str, list[End]] = {}
     for overlay in overlays:
         nodes = _nodes_by_mac(probes, overlay)
-        for neighbour in _inside(probes, overlay, "ip -j neighbour"):
-            mac = neighbour.get("lladdr")
-            if mac not in nodes:
-                continue
-            node = nodes[mac]
-            address = neighbour["dst"]
+        for neighbour in _inside(probes, overlay, "ip -j neighbour") if nodes else ():
+            node = nodes.get(neighbour.get("lladdr", ""))
             for network, way in ways.items():
-                if ip_address(address) in network:
-                    ends_on_node = ends.setdefault(node, [])
-                    ends_on_node.append(End(address, way))
+                if node and ip_address(neighbour["dst"]) in network:
+                    end = End(node, neighbour["dst"], way)
+                    ends.setdefault(f"{node} {network}", []).append(end)
     return ends
 
 
@@ -128,43 +131,43 @@ def _inside(probes: Probes, space: str, command: str) -> list[JsonObject]:
     return list(json_text.parse(printed or "[]"))
 
 
-def _reached(probes: Probes, node: str, ends: list[End]) -> JsonObject:
+def _reached(probes: Probes, ends: list[End]) -> JsonObject:
     """Return how far packets to a node get; {} if the node itself is off.
 
     Several ends are tried: one container may be gone, or answer no ping.
     """
+    if _comes_back(probes, ends[0], ends[0].way.mtu):
+        return _result(ends[0], ends[0].way.mtu)
+    if probes.connect(ends[0].node, paths.ENGINE_GOSSIP_PORT, 1.0) != "connected":
+        return {}
     for end in ends:
         if _comes_back(probes, end, SMALL):
-            return _result(node, end, _biggest(probes, end))
-    if probes.connect(node, paths.ENGINE_GOSSIP_PORT, 1.0) != "connected":
-        return {}
-    return _result(node, ends[0], 0)
+            return _result(end, _biggest(probes, end))
+    return _result(ends[0], 0)
 
 
 def _biggest(probes: Probes, end: End) -> int:
     """Return the size of the biggest packet that comes back from an end that answers."""
-    for size in (end.way.mtu, *SIZES):
+    for size in (end.way.mtu, *(size for size in SIZES if size < end.way.mtu)):
         if _comes_back(probes, end, size):
             return size
     return SMALL
 
 
-def _result(node: str, end: End, size: int) -> JsonObject:
-    return {
-        "node": node,
-        "address": end.address,
-        "mtu": end.way.mtu,
-        "most": size,
-    }
+def _result(end: End, size: int) -> JsonObject:
+    return {"node": end.node, "address": end.address, "mtu": end.way.mtu, "most": size}
 
 
 def _comes_back(probes: Probes, end: End, size: int) -> bool:
-    """Whether a packet of `size` bytes does, in one piece; of two one may be lost."""
+    """Whether a packet of `size` bytes does; a lost one is sent again.
+
+    Where the kernel has been told of a narrow way, it sends pieces, as it would for any program.
+    """
     data_bytes = size - HEADERS
-    ping = f"ping -nq -c 2 -i 0.2 -W 1 -M do -s {data_bytes} {end.address} || [ $? = 1 ]"
+    ping = f"ping -nq -c 1 -i 0.3 -w 1 -M want -s {data_bytes} {end.address} || [ $? = 1 ]"
     inside = f"--net={end.way.space}"
     report = probes.run("nsenter", inside, "sh", "-c", ping, timeout_s=4)
     return ", 0 received" not in report
 
 
-SOURCES = (Source("swarm.overlay", _overlay),)
+SOURCES = (Source("swarm.overlay", _overlay, is_slow=True),)

@@ -73,6 +73,7 @@ class ConsulAgent(TypedDict, total=False):
     leader: str
     peers: list[str] | None  # raft's servers, each ip:port
     names: dict[str, str]  # of these by address, where there is no leader
+    unit_age_s: float  # likewise: since its unit last began to start or stop, or ended that
 
 
 class ServerHealth(TypedDict):
@@ -143,6 +144,21 @@ class Asker:
 
 
 def _agent(context: Context) -> ConsulAgent:
+    """Where Consul is silent or has no leader, systemd is asked again, and only now.
+
+    A restart may have begun since the source `units` was read, and the unit is active some time
+    before Consul listens.
+    """
+    agent = _answers(context)
+    if not agent.get("leader"):
+        with contextlib.suppress(HostError, ValueError):
+            question = ("show", "--value", "-p", "StateChangeTimestampMonotonic", paths.CONSUL_UNIT)
+            changed_s = int(context.probes.run("systemctl", *question)) / 1e6
+            agent["unit_age_s"] = context.probes.clock()["uptime_s"] - changed_s
+    return agent
+
+
+def _answers(context: Context) -> ConsulAgent:
     silence = _why_no_consul(context)
     if silence:
         return silence

@@ -34,12 +34,12 @@ from tests.unit.fakes import SPEC, FakeClock, Machine
 
 SECURED = SPEC.replace("role: server\n", "").replace("[]\nsecurity: off", "[10.10.0.11]")
 VERBS = [
-    *("run", "apply", "plan", "leave", "reset", "status", "diagnose", "timeline"),
+    *("run", "apply", "plan", "leave", "reset", "status", "diagnose", "changes", "timeline"),
     *("update", "services", "compose", "consul"),
     *("pause", "resume", "recover"),
     *("install", "bootstrap", "bake", "seal", "verify-image", "secrets"),
     *("secrets new", "secrets rotate", "secrets forget", "user-data", "validate", "schema"),
-    *("before-engine", "before-daemons", "update-here"),
+    *("before-engine", "before-daemons", "update-here", "picture"),
 ]
 HEAVY = ("docker", "requests", "dns", "psutil", "cryptography")
 Out = pytest.CaptureFixture[str]

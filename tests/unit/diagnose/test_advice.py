@@ -32,9 +32,9 @@ from tests.unit.diagnose.test_diagnose import ALL, facts_of
 
 # What only looks, or shows what it would do.
 LOOKS = re.compile(
-    r"(cat|cloud-id|date|df|dig|dmesg|du|findmnt|grep|less|ls|ps|sha256sum|sort|ss|tail|top"
+    r"(cat|cloud-id|date|df|dig|dmesg|du|findmnt|getent|grep|less|ls|ps|sha256sum|sort|ss|tail|top"
     r"|systemd-cgtop|apt-cache policy|apt-get update|cloud-init (schema|status)"
-    r"|docker( -H \S+)? (inspect|logs|(network|node|service) (inspect|ls)|ps)|hostnamectl$"
+    r"|docker( -H \S+)? (inspect|logs|(network|node|service) (inspect|ls|ps)|ps)|hostnamectl$"
     r"|ip (address|neighbour|route)|openssl x509 -noout|resolvectl dns$"
     r"|timedatectl( timesync-status)?$"
     r"|systemctl (cat|list-jobs|status)|\S*consul validate|docker .* consul consul validate"
@@ -68,6 +68,10 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"docker -H \S+ (restart|start|unpause) ", "containers of nodeagent's own"),
     (r"docker (start|restart) |xargs -r docker restart", "containers whose Engine was restarted"),
     (r"IDS=|docker stop \$IDS", "started again at the end"),
+    (r"docker (unpause|service scale --detach) ", "lets run what ran"),
+    (r"nodeagent consul maint -disable", "Consul answers with the node again"),
+    (r"nodeagent changes --since @\d+ --take-back ", "keeps a copy; the second time, nothing"),
+    (r"iptables -t \w+ -D ", "removes the one rule that is named, which is in the evidence"),
     (r"docker network create ", "adds a network"),
     (r"docker image prune", "images that nothing names; it asks first"),
     (r"docker node update --availability active ", "a drained node takes tasks again"),
@@ -169,7 +173,7 @@ def test_a_running_engine_is_restarted_only_when_the_cause_is_gone(given: list[A
 def test_what_stops_or_restarts_something_says_so(given: list[Advice]) -> None:
     for each in given:
         for line in each.finding.fix:
-            if re.search(r"systemctl (stop|restart|disable --now)|kill \d|-j DROP|reboot$", line):
+            if re.search(r"systemctl (stop|restart|disable --now)|kill \d|-I .*DROP|reboot$", line):
                 assert each.finding.risk != "safe", (each.check, line)
 
 

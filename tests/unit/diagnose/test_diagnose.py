@@ -583,3 +583,10 @@ def test_restarts_of_consul_are_no_elections_that_somebody_called() -> None:
 def test_every_step_has_its_place_in_the_order_of_blame() -> None:
     assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave.TURN)}
     assert set(STEP_LAYERS.values()) <= set(LAYERS)
+
+
+@pytest.mark.parametrize(("age_s", "outcome"), [(0.3, "converging"), (60, "fail")])
+def test_a_consul_that_is_restarted_may_refuse_for_a_moment(age_s: float, outcome: str) -> None:
+    agent = {"http": "refused", "listener": {}, "unit_age_s": age_s}
+    facts = facts_of(Case("", "", "", {"consul.agent": agent, "consul.led": {}}))
+    assert diagnose.diagnose(facts).outcome == outcome

@@ -1,4 +1,4 @@
-"""What the steps say, what is not as it was installed, and what was changed last."""
+"""What the steps say, and what is not as it was installed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Tell, databases, packages, recent, steps, units
+from nodeagent.diagnose.facts import Context, Tell, databases, packages, steps, units
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.probes import Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -17,7 +17,6 @@ SOURCES = (
     *steps.SOURCES,
     *packages.SOURCES,
     *databases.SOURCES,
-    *recent.SOURCES,
     *units.SOURCES,
 )
 
@@ -106,20 +105,6 @@ def test_files_that_others_than_root_can_change() -> None:
     assert read("changeable", probes) == {
         "/etc/hosts": [0o666, 0],
         str(paths.DAEMON_JSON): [0o644, 65534],
-    }
-
-
-def test_what_was_changed_last() -> None:
-    probes = FakeProbes(
-        commands={("find", "/etc"): "5.5 /etc/a b\n9.0 /etc/hosts\n"},
-        files={
-            recent.PACKAGE_LOG: "2026-12-20 17:00:00 upgrade docker.io:amd64 1 2\n"
-            "2026-12-20 17:00:01 status installed docker.io:amd64 2\n"
-        },
-    )
-    assert read("recent", probes) == {
-        "files": [("/etc/hosts", 9.0), ("/etc/a b", 5.5)],
-        "package": "upgrade docker.io:amd64 1 2",
     }
 
 

@@ -407,3 +407,8 @@ def test_dns_is_asked_where_the_configuration_has_it() -> None:
     )
     assert facts["place"] == "169.254.53.53:53"
     assert facts["answer"].startswith("1 1 8300")
+
+
+def test_systemd_is_asked_again_after_consul_has_refused() -> None:
+    probes = FakeProbes(commands={("systemctl", "show", "--value"): "998000000\n"})
+    assert see("consul.agent", probes)["unit_age_s"] == 2.0

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.overlay import MOST_NODES, SPACES, _overlay
+from nodeagent.diagnose.facts.overlay import MOST_WAYS, SPACES, _overlay
 from nodeagent.errors import HostError
 from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -77,45 +77,40 @@ def way(node_by_end: dict[str, dict[str, str]] | None = None, **values: Any) -> 
     )
 
 
-def overlay_facts(probes: FakeProbes) -> Any:
-    return _overlay(Context(probes, is_deep=True))
+def overlay_facts(probes: FakeProbes, *, is_deep: bool = False) -> Any:
+    return _overlay(Context(probes, is_deep=is_deep))
 
 
 @pytest.mark.parametrize(
-    ("values", "address", "most"),
+    ("values", "most"),
     [
-        ({}, "10.0.1.4", 1450),
-        ({"most": 1420}, "10.0.1.4", 1410),
-        ({"most": 600}, "10.0.1.4", 500),
-        ({"most": 0}, "10.0.1.4", 0),
-        ({"silent": ("10.0.1.4", "10.0.1.5")}, "10.0.0.3", 1450),
+        ({}, {"10.0.0.3": 1450, "10.0.1.4": 1450}),
+        ({"most": 1420}, {"10.0.0.3": 1410, "10.0.1.4": 1410}),
+        ({"most": 600}, {"10.0.0.3": 500, "10.0.1.4": 500}),
+        ({"most": 0}, {"10.0.0.3": 0, "10.0.1.4": 0}),
+        ({"silent": ("10.0.1.4",)}, {"10.0.0.3": 1450, "10.0.1.5": 1450}),
+        ({"silent": ("10.0.1.4", "10.0.1.5")}, {"10.0.0.3": 1450, "10.0.1.4": 0}),
     ],
-    ids=["well", "narrow", "narrower-than-any", "dropped", "containers-are-gone"],
+    ids=["well", "narrow", "narrower-than-any", "dropped", "a-container-is-gone", "one-network"],
 )
-def test_the_biggest_packet_that_comes_back(
-    values: dict[str, Any], address: str, most: int
+def test_the_biggest_packet_that_comes_back_in_each_network(
+    values: dict[str, Any], most: dict[str, int]
 ) -> None:
-    node = {"node": NODE, "address": address, "mtu": 1450, "most": most}
-    assert overlay_facts(way(**values)) == {"nodes": [node], "left_out": 0}
+    nodes = [{"node": NODE, "address": end, "mtu": 1450, "most": most[end]} for end in most]
+    assert overlay_facts(way(**values)) == {"nodes": nodes, "left_out": 0}
 
 
 def test_a_node_that_is_off_is_not_judged() -> None:
     probes = way(most=0)
     probes.connections.clear()
-    with pytest.raises(HostError, match="none has another node that answers"):
-        overlay_facts(probes)
+    assert overlay_facts(probes) == overlay_facts(FakeProbes()) == {"nodes": [], "left_out": 0}
 
 
-def test_of_many_nodes_some_are_left_out() -> None:
+@pytest.mark.parametrize(("is_deep", "tried"), [(False, MOST_WAYS), (True, 50)])
+def test_of_many_nodes_some_are_left_out(is_deep: bool, tried: int) -> None:
     ends = {f"10.0.0.{number}": f"10.10.7.{number}" for number in range(10, 60)}
-    found = overlay_facts(way({"1-he2tvbjnac": ends}))
-    assert (len(found["nodes"]), found["left_out"]) == (MOST_NODES, 50 - MOST_NODES)
-
-
-def test_nothing_is_asked_without_deep_nor_without_networks() -> None:
-    assert _overlay(Context(way())) == {}
-    with pytest.raises(HostError, match="none has another node that answers"):
-        overlay_facts(FakeProbes())
+    found = overlay_facts(way({"1-he2tvbjnac": ends}), is_deep=is_deep)
+    assert (len(found["nodes"]), found["left_out"]) == (tried, 50 - tried)
 
 
 def test_a_machine_without_ping_is_not_taken_for_a_firewall() -> None:
@@ -126,5 +121,6 @@ def test_a_machine_without_ping_is_not_taken_for_a_firewall() -> None:
             return super().run(*command, timeout_s=timeout_s)
 
     probes = way()
+    assert overlay_facts(NoPing(**vars(probes))) == {}, "which is said as not checked"
     with pytest.raises(HostError, match="ping: not found"):
-        overlay_facts(NoPing(**vars(probes)))
+        overlay_facts(NoPing(**vars(probes)), is_deep=True)

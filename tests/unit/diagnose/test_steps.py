@@ -12,9 +12,9 @@ from nodeagent import paths
 from nodeagent.converge.changes import RemoveContainer
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.diagnose import diagnose
-from nodeagent.diagnose.findings import Facts
+from nodeagent.diagnose.findings import Check, Facts
 from nodeagent.diagnose.judge import judge
-from nodeagent.diagnose.steps import by_step
+from nodeagent.diagnose.steps import step_findings
 from nodeagent.steps import STEPS
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
@@ -24,7 +24,7 @@ from tests.unit.diagnose.cases.units import with_
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import Machine
 
-CHECK = by_step("a.file", "consul", "", "consul", matching=r"a\.json")
+CHECK = Check("a.file", "consul", "", lambda facts: step_findings(facts, "consul", r"a\.json"))
 RESTART = f"systemctl restart {paths.AGENT_UNIT}"
 
 

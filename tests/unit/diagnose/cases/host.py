@@ -370,6 +370,18 @@ CASES = (
     ),
     Case("small", "host.net.mtu", "1400 bytes", {"net.cards": at("cards", "host0", mtu=1400)}),
     Case(
+        "and-packets-are-lost",
+        "host.net.mtu",
+        "1400 bytes",
+        {
+            "net.cards": at("cards", "host0", mtu=1400),
+            "swarm.overlay": {
+                "nodes": [{"node": "10.10.0.21", "address": "10.0.0.3", "mtu": 1450, "most": 1350}],
+                "left_out": 0,
+            },
+        },
+    ),
+    Case(
         "smaller-than-told",
         "host.net.mtu",
         "1400 bytes, and overlay networks send 1450",
