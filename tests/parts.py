@@ -49,6 +49,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_not_protected.py": 60,
     "contract/test_old_beliefs.py": 250,
     "lab/test_other_machines.py": 150,
+    "lab/test_owners_damages.py": 240,
     "lab/test_pages.py": 300,
     "lab/test_partition.py": 300,
     "lab/test_pause.py": 250,
