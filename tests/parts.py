@@ -48,6 +48,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_newer_versions.py": 240,
     "lab/test_not_protected.py": 60,
     "contract/test_old_beliefs.py": 250,
+    "lab/test_ordinary_week.py": 240,
     "lab/test_other_machines.py": 150,
     "lab/test_owners_damages.py": 240,
     "lab/test_pages.py": 300,
