@@ -219,7 +219,8 @@ def at_rest(machines: Sequence[Machine], options: Options) -> Table:
     table = Table(
         "An agent at rest",
         "One value for each node. Requests are all that the agent sends, blocking queries too. "
-        "Counting them costs it memory and time.",
+        "Counting them costs it memory and time. Pictures are taken by another process: that is "
+        "the time of one an hour, and of the checks once a day.",
         FOUR_NODES,
     )
     for quantity, values in load.at_rest(machines, options.rest_s).items():
@@ -239,6 +240,8 @@ def measure_rest(machines: Sequence[Machine], options: Options) -> Iterator[Tabl
     for quantity in ("memory, MB", "processor, % of one", "wake-ups a minute"):
         column = options.column(FOUR_NODES)
         table.add(f"{quantity}, not counted", column, *uncounted[quantity])
+    if not options.old:
+        table.add("its pictures, % of one", FOUR_NODES, *map(load.pictures_percent, machines))
     yield table
     cluster.on_all(machines, cluster.DRIVE_NO_MORE)
     cluster.wait_ready(machines)
@@ -333,6 +336,8 @@ def measure_commands(machines: Sequence[Machine], options: Options) -> Iterator[
     )
     machine = machines[0]
     cluster.install_driver(machine, "/srv/stopwatch")
+    if not options.old:
+        machine.sh("nodeagent changes --remember", timeout_s=120)  # then diagnose has all to do
 
     for command in ("python3 -c pass", *(f"nodeagent {verb}" for verb in VERBS)):
         for cache in ("warm", "cold"):  # the page cache

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from nodeagent import paths
+from nodeagent.agent import pictures
+from nodeagent.operations.remember import DAY_S
 from tests.lab import cluster
 from tests.lab.counter import ASKED
 from tests.lab.lab import Machine
@@ -56,6 +58,18 @@ def processor_s(machine: Machine, pid: int) -> float:
     fields = text.rpartition(")")[2].split()
     # proc_pid_stat(5): utime, stime, cutime and cstime are fields 14 to 17.
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
+def pictures_percent(machine: Machine) -> float:
+    """What pictures take of one processor in a day in which nothing changes."""
+
+    def processor_time_s(verb: str) -> float:
+        timed = f"TIMEFORMAT='%U %S'; time nodeagent {verb}"
+        return sum(map(float, machine.run("bash", "-c", timed, timeout_s=120).stderr.split()))
+
+    with_checks_s = processor_time_s("changes --remember")
+    without_s = processor_time_s("picture")
+    return 100 * (with_checks_s + (DAY_S / pictures.LONGEST_S - 1) * without_s) / DAY_S
 
 
 def memory_parts(machine: Machine) -> dict[str, float]:
