@@ -50,6 +50,11 @@ def _limit(item: pytest.Item) -> Generator[None, object, object]:
 pytest_runtest_setup = pytest_runtest_call = pytest_runtest_teardown = _limit
 
 
+def begin_anew() -> None:
+    """Give the running test its time again: for one that does as many rounds as it is asked."""
+    signal.setitimer(signal.ITIMER_REAL, LIMIT_OF_FULL_S, AGAIN_S)
+
+
 def _end_programs(since: float) -> None:
     """Kill what was started since then and is of this session: the lab's machines are not."""
     for child in psutil.Process().children(recursive=True):

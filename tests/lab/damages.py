@@ -198,6 +198,7 @@ def _files(machine: Machine, other: Machine) -> Iterator[Damage]:
     found = machine.sh(
         f"find {places} -type f -size -64k -not -path '*/data/*' -not -path '*/originals/*' "
         f"-not -path '*/aside/*' -not -path '*/cold/*' -not -path {paths.TIMELINE} "
+        f"-not -path {paths.PICTURES} "  # one that cannot be read is begun anew
         # What an earlier trial or damage has left: nobody reads it again.
         "-not -path '*/candidate/*' -not -name '*.broken'; "
         f"find {paths.UNITS} -name '*nodeagent*' -type f; "
@@ -383,7 +384,7 @@ def _cluster_objects(machine: Machine) -> Iterator[Damage]:
     token = TOKEN
     api = CONSUL
     for key in json.loads(cluster.ask_consul(machine, "kv/nodeagent/?keys")):
-        if key.endswith("/timeline") or "/enrol/" in key:  # nothing relies on it any more
+        if key.endswith(("/timeline", "/changes", "sketch")) or "/enrol/" in key:  # for people
             continue
         get = _read_key(key)
         inject = (

@@ -6,7 +6,8 @@ it by then. Then the printed `fix` is followed to the letter, and nothing may be
 
 A run takes a few, others after each commit. `NODEAGENT_DAMAGES=all` takes all, and a number so
 many. All of them take hours: with `NODEAGENT_DAMAGES_LOG=FILE`, what has come out is kept there,
-and a later run goes on behind it. `damage_table.py` counts it.
+and a later run goes on behind it. `damage_table.py` counts it. Labs side by side each take a
+`NODEAGENT_DAMAGES_SHARE`: 1/2 and 2/2.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
+from tests import time_limits
 from tests.lab import cluster, damage_table, damages
 from tests.lab.damage_table import Outcome, Result
 from tests.lab.damages import Damage
@@ -67,6 +69,9 @@ def furnish(machines: list[Machine]) -> None:
     for machine in machines:
         machine.sh("echo mine >/root/owners; docker volume create mine")
     damages.furnish(machines[0])
+    for machine in machines:
+        be_well(machine, 180)
+        machine.run("nodeagent", "changes", "--remember", timeout_s=120)
 
 
 def renew(pair: list[Machine]) -> None:
@@ -99,9 +104,11 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
     outcomes = [outcome for outcome in damage_table.read(log) if outcome.role == role]
     done = {outcome.damage for outcome in outcomes}
     chosen = damages.sample(possible, seed(), count)
+    share, shares = map(int, os.environ.get("NODEAGENT_DAMAGES_SHARE", "1/1").split("/"))
     for number, damage in enumerate(chosen):
-        if str(damage) in done:
+        if str(damage) in done or number // 2 % shares != share - 1:
             continue
+        time_limits.begin_anew()
         is_paused = (number + seed()) % 2 == 1
         try:
             outcome = examine(pair[position], damage, is_paused=is_paused)

@@ -125,31 +125,32 @@ def on(nodes: Nodes, kind: str) -> Machine:
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_the_first_finding_is_the_cause(nodes: Nodes, fault: Fault) -> None:
     machine = on(nodes, fault.on)
-    cluster.wait_ready([machine], 180)
+    be_well(machine, 180)  # before its agent is paused: it may have to mend after the last fault
     first: dict[str, Any] = {}
-    words = ("--deep",) if fault.is_deep else ()
 
     def found() -> bool | Waiting:
         nonlocal first
-        said = diagnose(machine, *words)[1]
+        said = diagnose(machine)[1]
         first = said["verdict"]
         assert first["check"] not in fault.naive, [first, said["unknown"]]
         is_right = first["check"] == fault.check and fault.words in first["cause"]
         return is_right or Waiting(first)
 
     with paused(machine, really=fault.is_paused):
-        be_well(machine, 180, *words)
+        be_well(machine, 180)
         # systemd refuses a fourth start in a minute, and no person types as fast as this file.
         machine.sh("systemctl reset-failed docker.service", check=False)
         try:
             fault.inject(machine)
             wait_until(found, 180, f"diagnose to name {fault.check}: {fault.words}")
-            assert not fault.is_deep or is_well(machine) is True, "it takes --deep to see it"
             print(f"\n{fault.name}: {first['sentence']}")
         finally:
             fault.mend(machine)
     cluster.wait_ready([machine], 180)
-    be_well(machine, 180, *words)
+    be_well(machine, 180)
+    if fault.on == "worker":  # one that has joined again is listed twice for a while
+        server = on(nodes, "server")
+        wait_until(lambda: len(server.sh("docker node ls -q").split()) == 2, 180, "two entries")
 
 
 # The first is to be blamed first, and the second is none of its consequences.
@@ -172,7 +173,7 @@ BY_NAME = {fault.name: fault for fault in FAULTS}
 def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]) -> None:
     both = [BY_NAME[name] for name in pair]
     machine = on(nodes, both[0].on)
-    cluster.wait_ready([machine], 180)
+    be_well(machine, 180)
 
     def found() -> bool | Waiting:
         said = diagnose(machine, "--all")[1]
@@ -186,7 +187,8 @@ def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]
                 fault.inject(machine)
             wait_until(found, 60, f"both of {pair}")
         finally:
-            for fault in reversed(both):
+            # The advice for Consul's files ends the pause, and the agent would mend the other, too.
+            for fault in both if both[1].check == "consul.acl" else reversed(both):
                 fault.mend(machine)
     cluster.wait_ready([machine], 180)
 
@@ -368,6 +370,7 @@ def test_the_advised_overlay_network_carries_answers_of_full_size(narrow: list[M
     server, _ = narrow
     for machine in narrow:
         engine_faults.load(machine)
+    server.sh("nodeagent changes --remember", timeout_s=120)  # else the advice is to take it back
     [row] = [row for row in diagnose(server)[1]["checks"] if row["id"] == "host.net.mtu"]
     assert f"{BELOW} bytes, and overlay networks send 1500" in row["cause"]
     [advice] = row["fix"]

@@ -16,6 +16,7 @@ from nodeagent.machine.adapters.probes import patience
 from tests.lab import cluster, host
 from tests.lab.lab import Lab, Machine
 from tests.lab.test_cluster import engine_pid
+from tests.lab.test_diagnose import be_well
 
 ADDRESS = "10.10.6.15"
 BUDGET_MS = 2000  # DESIGN's budget with everything hung; its collectors give up before
@@ -27,6 +28,8 @@ def node(lab: Lab) -> Iterator[Machine]:
     """A cluster of one server, paused, so that its agent does not mend what is done to it."""
     file = cluster.cluster_file(lab, servers=1, join=[ADDRESS])
     with cluster.ready(cluster.make(lab, file, {"server-d5": ADDRESS})) as [machine]:
+        be_well(machine, 180)
+        machine.run("nodeagent", "changes", "--remember", timeout_s=120)  # or nothing is tried
         machine.run("nodeagent", "pause", "tests")
         yield machine
 
@@ -145,6 +148,7 @@ def test_its_system_calls_change_nothing(node: Machine) -> None:
             line,
         )
         and "/dev/null" not in line
+        and "O_TMPFILE" not in line  # the trial of a disk: a file that never has a name
         and "NETLINK" not in line
         and "sun_path=@" not in line  # systemctl names its end of the call
         # urllib3 sees by a socket that it closes at once whether this machine has IPv6.

@@ -11,6 +11,7 @@ from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.looks import looking
+from tests.lab.test_diagnose import be_well
 
 PLACES = {"server-f1": "10.10.6.71", "worker-f1": "10.10.6.72"}
 TRIO = {f"server-e{number}": f"10.10.6.{74 + number}" for number in (1, 2, 3)}
@@ -43,6 +44,9 @@ def leader_of(machine: Machine) -> str:
 def test_an_election_is_no_fault(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
     file = cluster.cluster_file(lab, join=list(TRIO.values()))
     with cluster.ready(cluster.make(lab, file, TRIO)) as machines:
+        for machine in machines:
+            be_well(machine, 180)
+            machine.run("nodeagent", "changes", "--remember", timeout_s=120)  # so that all is tried
         with looking(machines) as all_looks:
             for _ in range(3):
                 former = leader_of(machines[0])

@@ -163,14 +163,14 @@ def test_diagnose_says_ok_after_each_ordinary_change(nodes: dict[str, Node]) -> 
     machines = [node.machine for node in nodes.values()]
     said = alarms(nodes, "the furnishing")
     for machine in machines:
-        remember(machine)
+        assert remember(machine)
     for day, changes in WEEK.items():
         for change in changes:
             make(change, nodes[change.role].machine)
             said += alarms(nodes, f"{day}, {change.what} on the {change.role}")
         if day in REMEMBERED:
             for machine in machines:
-                remember(machine)
+                assert remember(machine)
     assert not said, "\n".join(said)
 
 

@@ -26,6 +26,7 @@ from typing import Any
 
 import pytest
 
+from tests import time_limits
 from tests.lab import damage_table, owners_damages, owners_pair
 from tests.lab.damage_table import Result
 from tests.lab.host import LabError, wait_until
@@ -78,6 +79,7 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
             break
         if any(outcome.damage == str(damage) for outcome in done):
             continue
+        time_limits.begin_anew()
         began = time.monotonic()
         belongings = node.belongings()
         outcome = replace(examine(node, damage, belongings), is_remembered=is_remembered)

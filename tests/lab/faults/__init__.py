@@ -38,8 +38,6 @@ class Fault:
     on: str = "server"
     #: Whether the agent is paused before, so that it does not mend the fault.
     is_paused: bool = True
-    #: Whether only `diagnose --deep` finds it.
-    is_deep: bool = False
 
     def mend(self, machine: Machine) -> None:
         if self.undo is not None:

@@ -18,6 +18,13 @@ def sh(script: str) -> Act:
     return lambda machine: machine.sh(script, check=False, timeout_s=120)
 
 
+#: The kernel remembers for ten minutes where an earlier fault had a smaller MTU, and sends pieces.
+FORGET_NARROW_WAYS = """
+ip route flush cache
+for space in /run/docker/netns/*; do nsenter --net=$space ip route flush cache || :; done
+"""
+
+
 def container(name: str, command: str) -> Act:
     """Run a command of `docker` on a container of the System Engine."""
     return sh(f"{SYSTEM} {command} {name}")
@@ -37,7 +44,12 @@ def dropped(option: str, *packets: str) -> Act:
     The rule is on the worker, so that the server, where `diagnose` runs, sees nothing of it.
     """
     rule = shlex.join(("PREROUTING", "-p", *packets, "-j", "DROP"))
-    return lambda server: server.lab.machines()["worker-d1"].sh(f"iptables -t raw {option} {rule}")
+
+    def act(server: Machine) -> None:
+        server.sh(FORGET_NARROW_WAYS)
+        server.lab.machines()["worker-d1"].sh(f"iptables -t raw {option} {rule}")
+
+    return act
 
 
 def restore_disk(machine: Machine) -> None:
@@ -75,7 +87,6 @@ FAULTS = (
         "swarm.overlay",
         "here and on 10.10.6.21 do not reach each other: VXLAN (UDP 4789) is dropped",
         dropped("-D", *VXLAN),
-        is_deep=True,
     ),
     Fault(
         "vxlan-big-packets-dropped-on-the-way",
@@ -83,7 +94,6 @@ FAULTS = (
         "swarm.overlay",
         "here and on 10.10.6.21 lose packets of more than 1350 bytes",
         dropped("-D", *BIG),
-        is_deep=True,
     ),
     Fault(
         "swarm-left",

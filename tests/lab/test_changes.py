@@ -1,0 +1,381 @@
+"""`diagnose` compares a node with itself when it was well, and its advice takes the change back.
+
+The troubles are those of public reports, made again. Each advice is followed to the letter, twice.
+A disk that is away at a boot is in test_data_disk.py, damages by a generator in
+test_owners_damages.py.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from tests.contract.test_apt import sign
+from tests.lab import cluster, repositories
+from tests.lab.faults.engine import load, merged
+from tests.lab.host import Waiting, run, wait_until
+from tests.lab.images import BOX_IMAGE
+from tests.lab.lab import Lab, Machine
+from tests.lab.test_damages import first_finding
+from tests.lab.test_diagnose import be_well, diagnose, paused
+
+PLACES = {"server-w1": "10.10.6.81", "worker-w1": "10.10.6.82"}
+NAME = "packages.example.org"
+KEYRING = "/usr/share/keyrings/owners.gpg"
+CONTAINERS = "/var/lib/docker/containers"
+RESTART_ENGINE = "systemctl reset-failed docker; systemctl restart docker"
+SERVE = f"{BOX_IMAGE} httpd -f -h /www"
+FURNISH = f"""
+systemctl stop docker.socket docker; mount -t tmpfs -o size=32m tmpfs {CONTAINERS}
+systemctl start docker.socket docker; systemctl restart {paths.AGENT_UNIT}
+mkdir -p /srv/data; mount -t tmpfs -o size=4m tmpfs /srv/data
+echo mine >/srv/data/index.html
+docker run -d --name web --restart unless-stopped -p 8080:80 -v /srv/data:/www {SERVE}
+"""
+PINNED = (
+    "docker service create --quiet --name pinned --endpoint-mode dnsrr --stop-grace-period 1s "
+    f"--constraint node.role==worker {BOX_IMAGE} sleep 99999"
+)
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("source")
+
+
+@pytest.fixture(scope="module")
+def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
+    """A server and a worker with a container, a service, a signed source of packages, updates."""
+    url = repositories.publish(lab, source, "Debian", "1")
+    sign(source / "Debian", source / "keys.gpg", "never")
+    os.utime(source / "Debian/InRelease", (1, 1))  # apt takes only a later file for another one
+    gateway = url.split("/")[2].partition(":")[0]
+    lab.dns(a={NAME: [gateway]})
+    updates = {"window": "never", "packages": ["security"]}
+    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-w1"]], updates=updates)
+    machines = cluster.make(lab, file, PLACES)
+    for machine in machines:
+        line = f"deb [signed-by={KEYRING}] {url.replace(gateway, NAME)} ./\n"
+        machine.write("/etc/apt/sources.list", line)
+        (machine.root / KEYRING[1:]).write_bytes((source / "keys.gpg").read_bytes())
+    try:
+        with cluster.ready(machines):
+            for machine in machines:
+                load(machine)
+                machine.sh(FURNISH, timeout_s=120)
+            cluster.wait_ready(machines)
+            machines[0].sh(PINNED, timeout_s=120)
+            yield machines
+    finally:
+        lab.dns()
+
+
+def remember(machine: Machine) -> None:
+    def is_remembered() -> bool | Waiting:
+        done = machine.run("nodeagent", "changes", "--remember", check=False, timeout_s=120)
+        return done.returncode == 0 or Waiting(done.stdout + done.stderr)
+
+    be_well(machine, 120)
+    wait_until(is_remembered, 120, "a picture of the node while it is well")
+
+
+def finding_with(machine: Machine, check: str, *words: str) -> dict[str, Any]:
+    """Wait until the first finding is this check's, and return it; it has all these words."""
+
+    def found() -> dict[str, Any] | Waiting:
+        said = diagnose(machine)[1]
+        if said["verdict"]["check"] != check:
+            return Waiting(said["verdict"])
+        finding = first_finding(said)
+        text = " ".join([finding["cause"], *finding["evidence"]])
+        return finding if all(word in text for word in words) else Waiting(finding)
+
+    finding = wait_until(found, 90, f"{check} to say {words}")
+    print(f"\n{machine.sh('nodeagent diagnose', check=False, timeout_s=60)}")
+    return finding
+
+
+def follow(machine: Machine, finding: dict[str, Any]) -> None:
+    for _ in range(2):
+        for command in finding["fix"]:
+            machine.sh(command, check=False, timeout_s=120)
+    be_well(machine, 120)
+    assert machine.sh("curl -sf localhost:8080") == "mine"
+
+
+@dataclass(frozen=True)
+class Trouble:
+    name: str
+    make: str
+    check: str
+    words: tuple[str, ...]
+    before_picture: str = "true"  # what does no harm until `make`
+
+
+def resolved_with(setting: str) -> str:
+    file = "/etc/systemd/resolved.conf.d/mine.conf"
+    return f"printf '[Resolve]\\n{setting}\\n' >{file}; systemctl restart systemd-resolved"
+
+
+OLD_CONTAINERD = """
+mkdir -p /etc/containerd; cat >/etc/containerd/config.toml <<END
+version = 2
+disabled_plugins = ["cri"]
+END
+"""
+TROUBLES = (
+    Trouble("systemd-20211", resolved_with("DNSOverTLS=yes"), "use.names", ("DNSOverTLS=yes",)),
+    Trouble("dnssec-alike", resolved_with("DNSSEC=yes"), "use.names", ("mine.conf", "DNSSEC=yes")),
+    Trouble("consul-345", "nodeagent consul maint -enable", "use.aside", ("maintenance since 20",)),
+    Trouble(
+        "nri-elasticsearch-72",
+        f"mount -o remount,bind,noexec {paths.STATE}; systemctl restart {paths.CONSUL_UNIT} || :",
+        "unit.consul",
+        (f"mount {paths.STATE}", "noexec"),
+    ),
+    Trouble(
+        "containerd-10905",
+        "systemctl restart containerd || :",
+        "unit.containerd",
+        ("/etc/containerd/config.toml", "disabled_plugins"),
+        before_picture=OLD_CONTAINERD,
+    ),
+    Trouble(
+        "a-rule-that-only-others-meet",
+        "iptables -I DOCKER-USER -i host0 -p tcp --dport 80 -j DROP",
+        "use.ports",
+        ("port 8080 of container web", "DOCKER-USER -i host0"),
+    ),
+    Trouble(
+        "a-disk-that-is-read-only",
+        "mount -o remount,ro /srv/data",
+        "use.disks",
+        ("Read-only file system", "mount /srv/data"),
+    ),
+    Trouble(
+        "a-source-that-is-not-there",
+        "sed -i s/:8000/:9/ /etc/apt/sources.list",
+        "use.packages",
+        ("Failed to fetch", "/etc/apt/sources.list was edited"),
+    ),
+    Trouble("stopped-by-hand", "docker stop -t 0 web", "use.aside", ("web was stopped by hand",)),
+)
+
+
+@pytest.mark.parametrize("trouble", TROUBLES, ids=lambda trouble: trouble.name)
+def test_the_change_is_named_and_taken_back(pair: list[Machine], trouble: Trouble) -> None:
+    worker = pair[1]
+    remember(worker)
+    worker.sh(trouble.before_picture)
+    worker.sh("nodeagent picture; sysctl -qw net.core.somaxconn=$(($(date +%s) % 999 + 4097))")
+    worker.sh(trouble.make, timeout_s=120)
+    follow(worker, finding_with(worker, trouble.check, *trouble.words))
+
+
+KINDS = {
+    "rule": "iptables -I INPUT -p tcp --dport 9 -m comment --comment 'a $(reboot) b' -j DROP",
+    "rule-gone": "iptables -D INPUT -p udp --dport 9 -j ACCEPT",
+    "policy": "iptables -t mangle -P FORWARD DROP",
+    "route": "ip route add blackhole 192.0.2.0/24",
+    "route-gone": "ip route del default",
+    "routing-rule": "ip rule add to 192.0.2.1 prohibit",
+    "address": "ip address add 192.0.2.1/32 dev host0",
+    "neighbour": "ip neighbour add 10.10.9.9 lladdr 02:00:00:00:00:09 dev host0",
+    "link": "ip link set docker0 mtu 1300",
+    "sysctl": "sysctl -qw 'net.ipv4.ip_local_port_range=40000 50000'",
+    "mount": "mount -o remount,noexec,ro /srv/data",
+    "resolver": "resolvectl dns host0 10.10.9.9; resolvectl domain host0 example.org",
+    "unit": "systemctl stop systemd-logind",
+    "port": "systemd-run -q -u web python3 -m http.server 81; until curl -s 0:81; do :; done",
+    "limit": "docker update --pids-limit 99 web",
+    "file-edited": "echo '10.10.9.9 a' >>/etc/hosts",
+    "file-gone": "rm /etc/nsswitch.conf",
+    "file-mode": "chmod 600 /etc/hosts; chown nobody /etc/hosts",
+    "link-replaced": "cp --remove-destination $(readlink -f /etc/resolv.conf) /etc/resolv.conf",
+}
+
+
+def test_each_kind_of_change_is_taken_back_by_its_commands(pair: list[Machine]) -> None:
+    worker = pair[1]
+    worker.sh("iptables -A INPUT -p udp --dport 9 -j ACCEPT; docker update --pids-limit 999 web")
+    remember(worker)
+
+    def changes() -> list[dict[str, Any]]:
+        bundle = worker.sh("nodeagent diagnose --bundle - --only run", check=False, timeout_s=60)
+        return list(json.loads(bundle)["facts"]["sources"]["changes"]["since"])
+
+    with paused(worker):
+        for kind, script in KINDS.items():
+            worker.sh(script)
+            commands = [command for change in changes() for command in change["take_back"]]
+            assert commands, kind
+            for command in commands * 2:
+                worker.sh(command, check=False)
+            assert worker.sh("nodeagent changes").count("\n") == 0, (kind, changes())
+    kept = worker.read(f"{paths.TAKEN_BACK}/etc/hosts.1")
+    assert kept == f"{worker.read('/etc/hosts')}10.10.9.9 a\n"
+
+
+def test_moby_15757_a_log_driver_whose_listener_is_gone(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    worker.sh("systemd-run -q --unit=fluentd python3 -m http.server 24224")
+    options = "{'log-driver': 'fluentd', 'log-opts': {}}"
+    worker.sh(
+        f"cp -a {paths.DAEMON_JSON} /root/; {merged(options)}; {RESTART_ENGINE}", timeout_s=90
+    )
+    try:
+        remember(worker)
+        worker.sh(f"systemctl stop fluentd; {RESTART_ENGINE}", timeout_s=90)
+        finding = finding_with(worker, "use.logs", "fluentd", "24224", "refused")
+        assert finding["fix"] == ["systemctl start fluentd.service"]
+    finally:
+        worker.sh(f"cp -a /root/daemon.json {paths.DAEMON_JSON}; {RESTART_ENGINE}", timeout_s=90)
+
+
+def test_caprover_619_a_drained_node_is_said_on_both(pair: list[Machine]) -> None:
+    server, worker = pair
+    for machine in pair:
+        remember(machine)
+    server.sh(f"docker node update --availability drain {worker.name}")
+    finding_with(worker, "use.aside", f"node {worker.name} gets no tasks", "drained", "since 20")
+    follow(server, finding_with(server, "use.tasks", "pinned runs 0 of 1", "drained"))
+    be_well(worker, 60)
+
+
+def test_pi_hole_1891_a_container_that_wants_port_53(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    start = "docker rm -f hole; docker run -d --name hole --restart always -p {} " + BOX_IMAGE
+    worker.sh(f"{start.format('53:53/udp')} sleep 9999", check=False)
+    finding = finding_with(worker, "use.containers", "hole does not start", "169.254.53.53:53")
+    assert "-p ADDRESS:53:53/udp" in finding["evidence"][-1]
+    worker.sh(f"{start.format(f'{worker.address}:53:53/udp')} sleep 9999")
+    be_well(worker, 60)
+    worker.sh("docker rm -f hole")
+
+
+def test_moby_27343_a_log_that_was_deleted_and_is_still_open(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    talk = f"sh -c 'yes {'x' * 999} | head -c 30000000; sleep 9999'"
+    id_ = worker.sh(f"docker run -d --name talker --log-opt max-size=1g {BOX_IMAGE} {talk}").strip()
+    log = f"{CONTAINERS}/{id_}/{id_}-json.log"
+    worker.sh(f"until [ $(stat -c %s {log}) -gt 32000000 ]; do sleep 0.1; done; rm {log}")
+    follow(worker, finding_with(worker, "host.disk.space", "deleted", "dockerd"))
+    assert worker.sh("docker inspect -f '{{.State.Status}}' talker") == "running"
+    worker.sh("docker rm -f talker")
+
+
+def test_what_is_meant_is_a_note_that_is_always_shown(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    worker.sh("docker stop -t 0 web")
+    finding_with(worker, "use.aside", "--remember")
+    worker.sh("nodeagent changes --remember", timeout_s=120)
+    printed = worker.sh("nodeagent diagnose")
+    assert printed.startswith("OK ")
+    assert "container web was stopped by hand at 20" in printed
+    worker.sh("docker start web")
+
+
+def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    assert f"{worker.name}: no changes since it was last seen well" in worker.sh(
+        "nodeagent changes"
+    )
+    worker.sh("echo password=canary-4711 >/etc/apt/mine; echo canary-0815 >/etc/mine")
+    worker.sh("iptables -A INPUT -p tcp --dport 999 -j DROP")
+    expected = {
+        "/etc/apt/mine is new",
+        "/etc/mine is new",
+        "firewall: iptables -t filter -A INPUT -p tcp -m tcp --dport 999 -j DROP is new",
+    }
+
+    def listed(machine: Machine, options: str = "") -> set[str]:
+        nodes = json.loads(machine.sh(f"nodeagent changes --json {options}"))["nodes"]
+        [node] = [node for node in nodes if node["node"] == worker.name]
+        return {change["sentence"] for change in node["changes"]}
+
+    assert listed(worker) == expected
+    be_well(worker, 30)  # none of it does any harm
+    worker.sh("nodeagent picture", timeout_s=120)
+    assert listed(worker) == set()
+    assert listed(worker, "--since 1h") > expected
+    assert listed(server, "--cluster") >= expected
+    assert "canary" not in worker.read(str(paths.PICTURES))
+    assert worker.sh(f"stat -c %a {paths.PICTURES}") == "600"
+    print(worker.sh("nodeagent changes --since 1h"), server.sh("nodeagent changes --cluster"))
+
+
+def test_a_node_that_was_never_well_is_compared_with_a_sibling(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    server.sh("nodeagent picture", timeout_s=120)  # it passes the worker's sketch on
+    file = cluster.cluster_file(server.lab, servers=1, join=[server.address])
+    [new] = cluster.make(server.lab, file, {"worker-w2": "10.10.6.83"})
+    new.write("/etc/apt/sources.list", worker.read("/etc/apt/sources.list"))
+    (new.root / KEYRING[1:]).write_bytes((worker.root / KEYRING[1:]).read_bytes())
+    new.write("/etc/apt/apt.conf.d/proxy", 'Acquire::http::Proxy "http://10.10.0.1:3128";\n')
+    with cluster.ready([new]):
+        words = ("3128", f"unlike on {worker.name}, which is well: /etc/apt/apt.conf.d/proxy")
+        finding = finding_with(new, "use.packages", *words)
+        assert finding["fix"] == ["apt-get update"], "nothing of another node's is advised"
+        new.write("/root/sketch", worker.sh("nodeagent changes --sketch"))
+        new.sh(f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}")
+        assert "/etc/apt/apt.conf.d/proxy is new" in new.sh("nodeagent changes --like /root/sketch")
+        new.sh(f"systemctl start {paths.AGENT_UNIT}; nodeagent leave", timeout_s=240)
+
+
+def test_the_agent_has_pictures_taken_by_itself(pair: list[Machine]) -> None:
+    server = pair[0]
+    server.sh(f"rm -f {paths.PICTURES}; systemctl restart {paths.AGENT_UNIT}")
+
+    def is_taken() -> bool | Waiting:
+        printed = server.sh("nodeagent changes 2>&1", check=False)
+        return "since it was last seen well" in printed or Waiting(printed)
+
+    wait_until(
+        lambda: cluster.inside(server, str(paths.PICTURES)).exists() or Waiting(""), 240, "it"
+    )
+    wait_until(is_taken, 30, "the agent's picture")
+
+
+def sign_with_an_expired_key(source: Path) -> Path:
+    """Write `InRelease` beside the source, and return the key.
+
+    It has expired before it signs: Debian 13's apt takes what a key has signed in its time.
+    """
+    with tempfile.TemporaryDirectory() as home:  # its name has to fit into that of a socket
+        gpg = ("gpg", "--batch", f"--homedir={home}")
+        then = (*gpg, "--faked-system-time=20200101T000000!")
+        try:
+            run(*then, "--passphrase=", "--quick-generate-key", "old", "ed25519", "sign", "never")
+            run(*gpg, f"--output={source}/InRelease", "--clearsign", source / "Debian/Release")
+            listed = run(*gpg, "--with-colons", "--list-keys").stdout
+            fingerprint = listed.partition("fpr:::::::::")[2].partition(":")[0]
+            later = "--faked-system-time=20200102T000000!"
+            run(*gpg, later, "--quick-set-expire", fingerprint, "1d")
+            run(*gpg, f"--output={source}/expired.gpg", "--export")
+        finally:
+            run("gpgconf", f"--homedir={home}", "--kill", "gpg-agent")
+    return source / "expired.gpg"
+
+
+def test_nvidia_docker_833_a_key_that_has_expired(pair: list[Machine], source: Path) -> None:
+    """Nothing has changed on the node, and nothing is said to have."""
+    worker = pair[1]
+    worker.sh(f"curl -sf {worker.lab.serve(sign_with_an_expired_key(source))} >>{KEYRING}")
+    remember(worker)
+    (source / "Debian/InRelease").write_bytes((source / "InRelease").read_bytes())
+    finding = finding_with(worker, "use.packages", "gets no updates", "xpired")
+    assert not [line for line in finding["evidence"] if line.startswith("changed")]
