@@ -133,6 +133,8 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
     from nodeagent.commands.node import ask_steps
     from nodeagent.diagnose import diagnose
     from nodeagent.diagnose.facts import Comparison, Context
+    from nodeagent.diagnose.steady import steady_look
+    from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.probes import LocalProbes
 
     # Read once, for the file may be a pipe.
@@ -140,15 +142,19 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
     comparison = Comparison(sibling=read_sketch(arguments.like) if arguments.like else None)
     deadline = time.monotonic() + (arguments.wait or 0)  # without --wait, there is one look
     last_sentence = ""
-    while True:
-        began = time.monotonic()
+
+    def look() -> tuple[Facts, Verdict]:
         facts = bundled_facts
         if facts is None:
             context = Context(
                 LocalProbes(), is_deep=arguments.deep, ask_steps=ask_steps, comparison=comparison
             )
             facts = diagnose.look(context, only=arguments.only)
-        verdict = diagnose.diagnose(facts, only=arguments.only)
+        return facts, diagnose.diagnose(facts, only=arguments.only)
+
+    while True:
+        began = time.monotonic()
+        facts, verdict = steady_look(look, LocalFiles()) if bundled_facts is None else look()
         took_s = time.monotonic() - began
         if verdict.outcome == "ok" or time.monotonic() >= deadline:
             return facts, verdict, took_s
