@@ -241,7 +241,7 @@ def test_a_firewall_between_the_containers_is_named(five: list[Machine]) -> None
     parted = f"containers here and on {other.address} do not reach each other: VXLAN (UDP 4789)"
 
     def named() -> bool | Waiting:
-        said = some.run(*ask, "--deep", check=False).stdout
+        said = some.run(*ask, check=False).stdout
         return parted in " ".join(said.split()) or Waiting(said)
 
     assert some.run(*ask, "--deep").stdout.startswith("OK ")
@@ -249,7 +249,6 @@ def test_a_firewall_between_the_containers_is_named(five: list[Machine]) -> None
     other.sh(f"iptables -t raw -I {rule}")
     try:
         assert reaches(some, other) is not True
-        assert some.run(*ask).stdout.startswith("OK ")
         wait_until(named, 60, "the node to have settled, and to name it")
     finally:
         other.sh(f"iptables -t raw -D {rule}")
