@@ -1,0 +1,249 @@
+"""A manager's files below `<data-root>/swarm`: read while it runs, and written for a new one.
+
+The Swarm's state is its newest snapshot and the entries of the log behind that. Each entry is one
+transaction, so wherever the reading ends, it ends at a state that the Swarm has had.
+
+The formats are etcd's (server/storage/wal, server/etcdserver/api/snap) with swarmkit's encryption
+(manager/state/raft/storage, manager/deks.go). docs/decisions/0024 says why they are not copied.
+All functions raise OSError and ValueError.
+"""
+
+from __future__ import annotations
+
+import base64
+import datetime
+import functools
+import re
+import secrets
+import shutil
+import string
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
+
+from nodeagent.machine import protobuf
+from nodeagent.machine.adapters.files import replacing
+from nodeagent.machine.adapters.pki import BACKDATE, CURVE
+from nodeagent.machine.swarm_store import SwarmStore
+
+_LOG = Path("raft/wal-v3-encrypted")
+_SNAPSHOTS = Path("raft/snap-v3-encrypted")
+_KEY = Path("certificates/swarm-node.key")  # its headers have the keys of the log
+_CERTIFICATE = Path("certificates/swarm-node.crt")
+_AUTHORITY = Path("certificates/swarm-root-ca.crt")
+
+_METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5  # types of the log's records
+_PLAIN, _SECRETBOX = 0, 1  # `MaybeEncryptedRecord.Algorithm`
+_LENGTH_BITS = 56  # of a frame's first eight bytes; those above them count its padding
+_MOST_RECORD_BYTES = 1 << 27  # swarmkit's transactions have 1.5 MB at most
+_LIFETIME = datetime.timedelta(days=90)  # swarmkit's default; the Engine renews it
+_NODE_ID_CHARACTERS = 25
+
+
+def read(directory: Path, unlock_key: str) -> SwarmStore:
+    """Return the Swarm's state; `unlock_key` is "" without autolock.
+
+    A manager that is at work can make it fail: by a new snapshot, or half an entry.
+    """
+    keys = _keys_of_log((directory / _KEY).read_text("ascii"), unlock_key)
+    store = _newest_snapshot(directory, keys)
+    entries: list[bytes] = []
+    for entry in _entries(directory, store.index):
+        position = protobuf.number(entry, 3) - store.index - 1
+        if position > len(entries):
+            raise ValueError("entries are missing in it")
+        # An index that comes again is a new leader's, and takes back all from there on.
+        del entries[max(position, 0) :]
+        if position >= 0:
+            entries.append(entry)
+    for entry in entries:
+        is_about_members = protobuf.number(entry, 1) != 0
+        if not is_about_members:
+            store.apply(_decrypt(protobuf.part(entry, 4), keys))
+    if entries:
+        store.index = protobuf.number(entries[-1], 3)
+        store.term = protobuf.number(entries[-1], 2)
+    return store
+
+
+def _keys_of_log(key_file: str, unlock_key: str) -> list[bytes]:
+    """There are two while the manager changes from one to the next."""
+    outer_keys = []
+    if unlock_key:
+        outer_keys.append(base64.b64decode(unlock_key.removeprefix("SWMKEY-1-") + "=="))
+    headers = re.findall(r"^raft-dek(?:-pending)?: (\S+)$", key_file, re.MULTILINE)
+    return [_decrypt(base64.b64decode(header), outer_keys) for header in headers]
+
+
+def _decrypt(record: bytes, keys: Sequence[bytes]) -> bytes:
+    algorithm = protobuf.number(record, 1)
+    data = protobuf.part(record, 2)
+    if algorithm == _PLAIN:
+        return data
+    if algorithm != _SECRETBOX:
+        raise ValueError("it is encrypted for FIPS mode, which nodeagent cannot read")
+    for key in keys:
+        try:
+            return SecretBox(key).decrypt(data, protobuf.part(record, 3))
+        except CryptoError:
+            continue
+    raise ValueError("a part of it cannot be decrypted")
+
+
+def _newest_snapshot(directory: Path, keys: Sequence[bytes]) -> SwarmStore:
+    files = sorted((directory / _SNAPSHOTS).glob("*.snap"))  # TERM-INDEX.snap
+    if not files:
+        return SwarmStore()
+    snapshot = protobuf.part(files[-1].read_bytes(), 2)
+    content = _decrypt(protobuf.part(snapshot, 1), keys)
+    index, term = protobuf.number(snapshot, 2, 2), protobuf.number(snapshot, 2, 3)
+    return SwarmStore.parse(index, term, protobuf.part(content, 3))
+
+
+def _entries(directory: Path, after_index: int) -> Iterator[bytes]:
+    """Yield the entries of the log's files that reach beyond an index."""
+    files = sorted((directory / _LOG).glob("*.wal"))  # NUMBER-FIRST_INDEX.wal
+    while len(files) > 1 and int(files[1].stem.partition("-")[2], 16) <= after_index:
+        del files[0]
+    for path in files:
+        for record in _records(path):
+            if protobuf.number(record, 1) == _ENTRY:
+                yield protobuf.part(record, 3)
+
+
+def _records(path: Path) -> Iterator[bytes]:
+    """Yield a file's records up to the zeros that it was made of."""
+    with path.open("rb") as file:
+        while frame := int.from_bytes(file.read(8), "little"):
+            size = frame & ((1 << _LENGTH_BITS) - 1)
+            if size > _MOST_RECORD_BYTES:
+                raise ValueError(f"{path.name} is damaged")
+            yield file.read(size)
+            file.read(frame >> _LENGTH_BITS & 7)
+
+
+def write(directory: Path, store: SwarmStore, place: str) -> None:
+    """Write the files of a new manager at `place` (ip:port), which is the only one of its Swarm.
+
+    What an earlier call has left is replaced.
+    """
+    characters = string.ascii_lowercase + string.digits
+    node_id = "".join(secrets.choice(characters) for _ in range(_NODE_ID_CHARACTERS))
+    raft_id = secrets.randbits(62) + 1
+    log_key = secrets.token_bytes(SecretBox.KEY_SIZE)
+    member = protobuf.message((1, raft_id), (2, node_id.encode()), (3, place.encode()))
+    voters = protobuf.message((1, raft_id))
+    certificate, key = _manager_certificate(store, node_id)
+    header = base64.b64encode(protobuf.message((2, log_key)))
+    first_line, _, rest = key.partition(b"\n")
+    snapshot_name = f"{store.term:016x}-{store.index:016x}.snap"
+    files = {
+        _SNAPSHOTS / snapshot_name: _snapshot(store, member, voters, log_key),
+        _LOG / f"{0:016x}-{0:016x}.wal": _log(store, member, voters, log_key),
+        _AUTHORITY: store.authority[0],
+        _CERTIFICATE: certificate,
+        _KEY: b"%s\nkek-version: 0\nraft-dek: %s\n\n%s" % (first_line, header, rest),
+    }
+    for name in ("certificates", "raft"):
+        if (directory / name).exists():
+            shutil.rmtree(directory / name)
+        (directory / name).mkdir(0o700, parents=True)
+    (directory / "state.json").unlink(missing_ok=True)  # where other managers were
+    for path, content in files.items():
+        (directory / path).parent.mkdir(0o700, exist_ok=True)
+        with replacing(directory / path) as (temporary, _):
+            temporary.write_bytes(content)
+
+
+def _snapshot(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
+    content = protobuf.message((2, protobuf.message((1, member))), (3, store.dump()))
+    metadata = protobuf.message((1, voters), (2, store.index), (3, store.term))
+    snapshot = protobuf.message((1, _encrypt(content, key)), (2, metadata))
+    return protobuf.message((1, _crc32c(snapshot)), (2, snapshot))
+
+
+def _encrypt(data: bytes, key: bytes) -> bytes:
+    box = SecretBox(key).encrypt(data)
+    return protobuf.message((1, _SECRETBOX), (2, box.ciphertext), (3, box.nonce))
+
+
+def _log(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
+    """Return a log that names the snapshot, and has an empty entry behind it.
+
+    Without one the manager would wait 10 to 20 s before it elects itself (`campaignWhenAble`).
+    """
+    entry = protobuf.message((1, 0), (2, store.term), (3, store.index + 1), (4, _encrypt(b"", key)))
+    records = (
+        (_CRC, b""),
+        (_METADATA, member),
+        (_SNAPSHOT, protobuf.message((1, 0), (2, 0))),
+        (_SNAPSHOT, protobuf.message((1, store.index), (2, store.term), (3, voters))),
+        (_ENTRY, entry),
+        (_STATE, protobuf.message((1, store.term), (2, 0), (3, store.index + 1))),
+    )
+    log = b""
+    crc = 0
+    for type_, data in records:
+        crc = _crc32c(data, crc)
+        record = protobuf.message((1, type_), (2, crc), (3, data))
+        padding = -len(record) % 8
+        frame = len(record) | ((0x80 | padding) << _LENGTH_BITS if padding else 0)
+        log += frame.to_bytes(8, "little") + record + bytes(padding)
+    return log
+
+
+@functools.cache
+def _crc_table() -> list[int]:
+    table = []
+    for value in range(256):
+        for _ in range(8):
+            value = value >> 1 ^ (0x82F63B78 if value & 1 else 0)
+        table.append(value)
+    return table
+
+
+def _crc32c(data: bytes, crc: int = 0) -> int:
+    """Go on with a CRC-32C (RFC 3720, B.4)."""
+    table = _crc_table()
+    crc ^= 0xFFFFFFFF
+    for byte in data:
+        crc = table[(crc ^ byte) & 0xFF] ^ crc >> 8
+    return crc ^ 0xFFFFFFFF
+
+
+def _manager_certificate(store: SwarmStore, node_id: str) -> tuple[bytes, bytes]:
+    """Return a certificate and its key, in PEM, as in swarmkit's ca/certificates.go."""
+    authority_pem, authority_key_pem = store.authority
+    authority_key = serialization.load_pem_private_key(authority_key_pem, password=None)
+    if not isinstance(authority_key, (ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey)):
+        raise ValueError("the Swarm's CA has a key of an unknown kind")
+    authority = x509.load_pem_x509_certificate(authority_pem)
+    key = ec.generate_private_key(CURVE)
+    subject = (
+        x509.NameAttribute(NameOID.ORGANIZATION_NAME, store.swarm_id),
+        x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, "swarm-manager"),
+        x509.NameAttribute(NameOID.COMMON_NAME, node_id),
+    )
+    names = [x509.DNSName(name) for name in ("swarm-manager", node_id, "swarm-ca")]
+    uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    now = datetime.datetime.now(datetime.timezone.utc)
+    builder = x509.CertificateBuilder(
+        issuer_name=authority.subject,
+        subject_name=x509.Name(subject),
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=now - BACKDATE,
+        not_valid_after=now + _LIFETIME,
+    )
+    builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+    builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+    certificate = builder.sign(authority_key, hashes.SHA256())
+    pem = serialization.Encoding.PEM
+    unencrypted = (serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return certificate.public_bytes(pem), key.private_bytes(pem, *unencrypted)

@@ -1,0 +1,85 @@
+"""Protocol Buffers as they are on the wire (https://protobuf.dev/programming-guides/encoding/).
+
+Without a schema: a field is known by its number, and what is not asked for stays the bytes it was.
+So nothing is lost of what a newer Engine has added.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+_VARINT, _FIXED_64, _BYTES, _FIXED_32 = 0, 1, 2, 5
+_FIXED_SIZES = {_FIXED_64: 8, _FIXED_32: 4}
+_MOST_VARINT_BYTES = 10
+
+Value = int | bytes
+
+
+def fields(message: bytes) -> Iterator[tuple[int, Value]]:
+    """Yield each field's number and value; raises ValueError where the bytes are no message."""
+    position = 0
+    while position < len(message):
+        tag, position = _read_varint(message, position)
+        field, wire_type = tag >> 3, tag & 7
+        if wire_type == _VARINT:
+            value, position = _read_varint(message, position)
+            yield field, value
+            continue
+        if wire_type == _BYTES:
+            size, position = _read_varint(message, position)
+        elif wire_type in _FIXED_SIZES:
+            size = _FIXED_SIZES[wire_type]
+        else:
+            raise ValueError(f"a field of the unknown type {wire_type}")
+        if position + size > len(message):
+            raise ValueError("a field that is cut off")
+        yield field, message[position : position + size]
+        position += size
+
+
+def part(message: bytes, *path: int) -> bytes:
+    """Return the text or message at a path of field numbers; empty where there is none."""
+    for field in path:
+        value = dict(fields(message)).get(field, b"")
+        if not isinstance(value, bytes):
+            raise ValueError(f"a number in field {field}")
+        message = value
+    return message
+
+
+def number(message: bytes, *path: int) -> int:
+    """Return the number at a path of field numbers; 0 where there is none."""
+    value = dict(fields(part(message, *path[:-1]))).get(path[-1], 0)
+    if not isinstance(value, int):
+        raise ValueError(f"no number in field {path[-1]}")
+    return value
+
+
+def message(*numbered_values: tuple[int, Value]) -> bytes:
+    """Return the message with these fields, in this order."""
+    pieces = []
+    for field, value in numbered_values:
+        if isinstance(value, int):
+            pieces += [_varint(field << 3 | _VARINT), _varint(value)]
+        else:
+            pieces += [_varint(field << 3 | _BYTES), _varint(len(value)), value]
+    return b"".join(pieces)
+
+
+def _read_varint(data: bytes, position: int) -> tuple[int, int]:
+    """Return the number that begins at a position, and the position behind it."""
+    value = 0
+    for count, byte in enumerate(data[position : position + _MOST_VARINT_BYTES]):
+        value |= (byte & 0x7F) << (7 * count)
+        if byte < 0x80:
+            return value, position + count + 1
+    raise ValueError("a number that is cut off")
+
+
+def _varint(value: int) -> bytes:
+    encoded = bytearray()
+    while value >= 0x80:
+        encoded.append(value & 0x7F | 0x80)
+        value >>= 7
+    encoded.append(value)
+    return bytes(encoded)

@@ -1,0 +1,100 @@
+"""All that a native Swarm knows, as its managers keep it: each object in the bytes that they wrote.
+
+The numbers of fields are those of moby/swarmkit, api/{snapshot,raft,objects,specs,types}.proto.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from nodeagent.machine import protobuf
+
+# By the kind's name, its field in `StoreSnapshot` and its field in `StoreAction`.
+_KINDS = {
+    "node": (1, 2),
+    "service": (2, 3),
+    "network": (3, 5),
+    "task": (4, 4),
+    "cluster": (5, 6),
+    "secret": (6, 7),
+    "resource": (7, 8),
+    "extension": (8, 9),
+    "config": (9, 10),
+    "volume": (10, 11),
+}
+_IN_SNAPSHOT = {in_action: in_snapshot for in_snapshot, in_action in _KINDS.values()}
+_REMOVE = 3  # `StoreActionKind`; the others create and update
+
+
+@dataclass
+class SwarmStore:
+    """The Swarm's objects after the entry of its log that has this index and term."""
+
+    index: int = 0
+    term: int = 0
+    objects: dict[tuple[int, bytes], bytes] = field(default_factory=dict)  # by kind and id
+
+    @classmethod
+    def parse(cls, index: int, term: int, snapshot: bytes) -> SwarmStore:
+        """Read a `StoreSnapshot`. Raises ValueError, as all methods do for other bytes."""
+        store = cls(index, term)
+        for kind, content in protobuf.fields(snapshot):
+            if not isinstance(content, bytes):
+                raise ValueError("a number among the Swarm's objects")
+            store.objects[kind, protobuf.part(content, 1)] = content
+        return store
+
+    def dump(self) -> bytes:
+        """Return a `StoreSnapshot`."""
+        return protobuf.message(*((kind, content) for (kind, _), content in self.objects.items()))
+
+    def apply(self, request: bytes) -> None:
+        """Make the changes of one entry of the log, an `InternalRaftRequest`."""
+        for number, action in protobuf.fields(request):
+            if number != 2 or not isinstance(action, bytes):
+                continue
+            [target] = dict(protobuf.fields(action)).keys() - {1}
+            if target not in _IN_SNAPSHOT:
+                raise ValueError(f"objects of a kind ({target}) that needs a newer nodeagent")
+            content = protobuf.part(action, target)
+            key = (_IN_SNAPSHOT[target], protobuf.part(content, 1))
+            if protobuf.number(action, 1) == _REMOVE:
+                self.objects.pop(key, None)
+            else:
+                self.objects[key] = content
+
+    def version(self, kind: str, id_: str) -> int:
+        """Return an object's `Version.Index`; -1 if it is not there."""
+        content = self._find(kind, id_)
+        return protobuf.number(content, 2, 1, 1) if content else -1
+
+    def data(self, kind: str, id_: str) -> bytes:
+        """Return what a secret or a config holds."""
+        return protobuf.part(self._find(kind, id_), 3, 2)
+
+    def registry_account(self, service_id: str) -> str:
+        """Return what `--with-registry-auth` gave a service, as the API's header has it; or ""."""
+        return protobuf.part(self._find("service", service_id), 3, 2, 1, 10, 64).decode()
+
+    def has_own_subnet(self, network_id: str) -> bool:
+        """Whether its owner has given a network its addresses, and not the Swarm."""
+        return bool(protobuf.part(self._find("network", network_id), 3, 5, 3))
+
+    @property
+    def swarm_id(self) -> str:
+        return protobuf.part(self._cluster(), 1).decode()
+
+    @property
+    def authority(self) -> tuple[bytes, bytes]:
+        """The certificate and the key of the Swarm's CA, in PEM; an external one has no key."""
+        root = protobuf.part(self._cluster(), 4)
+        return protobuf.part(root, 2), protobuf.part(root, 1)
+
+    def _find(self, kind: str, id_: str) -> bytes:
+        return self.objects.get((_KINDS[kind][0], id_.encode()), b"")
+
+    def _cluster(self) -> bytes:
+        for (kind, _), content in self.objects.items():
+            if kind == _KINDS["cluster"][0]:
+                return content
+        raise ValueError("no Swarm among the objects")
