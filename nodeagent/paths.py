@@ -78,6 +78,9 @@ GRUB_UNIT = "nodeagent-grub.service"
 GUARD_UNIT = "nodeagent-guard.service"
 UPDATE_UNIT = "nodeagent-update.service"
 PICTURE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
+BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
+RESTORE_UNIT = "nodeagent-restore.service"
+REDIRECT_UNIT = "nodeagent-redirect.service"
 DNS_UNIT = "nodeagent-dns.service"
 IDENTITY_UNIT = "nodeagent-identity.service"
 AGENT_UNIT = "nodeagent.service"
@@ -88,6 +91,7 @@ PROGRAM = Path("/opt/nodeagent")
 LAUNCHER = PROGRAM / "nodeagent"  # the script that starts the installed release
 RELEASES = PROGRAM / "release"  # the files of releases, for new machines that ask for them
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
+RESTORE_FILES = PROGRAM / "restore"  # the backup that is being restored, by its SHA-256
 COMMAND = Path("/usr/local/bin/nodeagent")  # a link to LAUNCHER
 
 SHELL_FILES = (  # completions and the manual page, where shells and man look for them
@@ -112,6 +116,10 @@ UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and 
 UPDATE_TURN = STATE / "update-turn"  # which turn it is to make use of
 UPDATE_ASKED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
 COLD = STATE / "cold"  # what `recover` copied or set aside, by date
+BACKUPS = STATE / "backups"  # of the whole cluster: see steps/backups/shelf.py
+BACKUP_WORK = STATE / "backup-work"  # while one is taken
+RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
+SPARE_BYTES = 256 << 20  # what backups leave of their disk
 
 # What lasts: the user's Engine
 
@@ -153,6 +161,9 @@ PLAN_SOCKET = RUN / "plan.sock"  # and here what they would change
 LOCK = RUN / "lock"  # locked during a round
 ALIVE = RUN / "alive"  # locked by the agent as long as it lives
 PICTURES_LOCK = RUN / "pictures-lock"  # locked while PICTURES is brought up to date
+BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is
+BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
+RESTORE_PROGRESS = RUN / "restore.json"  # what the restoration waits for
 REBOOT_ASKED = RUN / "reboot-asked"
 
 # What is true for one boot: work that was begun. A step writes the file before a change that takes

@@ -53,6 +53,7 @@ _IN_STATE = (  # below paths.STATE
     paths.PAUSED,  # whoever paused the original meant that one
     paths.TIMELINE,
     paths.PICTURES,
+    paths.RESTORING,
     paths.UPDATES,
     paths.UPDATE_TURN,
     paths.UPDATE_ASKED,

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.agent import metrics
+from nodeagent.agent.backups import Backups
 from nodeagent.agent.pace import Pace
 from nodeagent.agent.pictures import Pictures
 from nodeagent.agent.status import StatusFile
@@ -105,6 +106,7 @@ class Loop:
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None
     pictures: Pictures | None = None
+    backups: Backups | None = None
     followers: Sequence[Callable[[Spec], None]] = ()  # each gets the present spec, each round
     changes_made: int = 0
     _diagnosed_at: float = field(default=float("-inf"), init=False)  # by the monotonic clock
@@ -176,6 +178,8 @@ class Loop:
             self.timeline.settle(cycle)
         if self.pictures:
             self.pictures.settle(is_ready=cycle.is_ready and not cycle.paused)
+        if self.backups and self._spec and cycle.is_ready:
+            self.backups.settle(self._spec, is_paused=bool(cycle.paused))
 
     def _pause_s(self, cycle: Cycle, trouble_s: float) -> float:
         pause_s = SETTLED_S

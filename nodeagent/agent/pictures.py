@@ -6,26 +6,24 @@ The agent's own unit is a sandbox that sees no firewall, and its memory is to st
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from nodeagent import paths
+from nodeagent.converge.changes import RunBeside
 from nodeagent.errors import HostError
-from nodeagent.machine.protocols import Clock, Files
+from nodeagent.machine.protocols import Host
 
 READY_S = 120.0  # for which the node has been ready before the first one
 SHORTEST_S = 300.0  # between two
 LONGEST_S = 3600.0  # likewise; one takes a fifth of a second of a processor
 #: What the agent can see for itself. Containers that come and go change the mounts.
 SIGNS = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
-COMMAND = (
-    *("systemd-run", "--quiet", "--collect", "--no-block", f"--unit={paths.PICTURE_UNIT}"),
-    "--description=nodeagent: keep a picture of this node",
-    # It ends before the agent does: whoever stops that may go on to remove its files.
-    *(f"--property={name}={paths.AGENT_UNIT}" for name in ("PartOf", "After")),
-    *("--property=RuntimeMaxSec=120", "--property=LogLevelMax=notice", "--nice=10"),
-    *(str(paths.LAUNCHER), "picture"),
+TAKE = RunBeside(
+    paths.PICTURE_UNIT,
+    "keep a picture of this node",
+    (str(paths.LAUNCHER), "picture"),
+    ("RuntimeMaxSec=120", "LogLevelMax=notice", "Nice=10"),
 )
 
 
@@ -33,16 +31,14 @@ COMMAND = (
 class Pictures:
     """Has one taken each hour while the node is ready, and sooner after a sign of change."""
 
-    files: Files
-    clock: Clock
-    start: Callable[..., object]  # runs a command, or raises HostError
+    host: Host
     _ready_since: float | None = None  # by the monotonic clock, as the next one
     _taken_at: float = float("-inf")
     _signs: int = 0
 
     def settle(self, *, is_ready: bool) -> None:
         """A round is over; a paused node is not ready."""
-        now = self.clock.monotonic()
+        now = self.host.clock.monotonic()
         if not is_ready:
             self._ready_since = None
             return
@@ -51,8 +47,8 @@ class Pictures:
         if now - self._ready_since < READY_S or now - self._taken_at < SHORTEST_S:
             return
         with contextlib.suppress(HostError):  # the next one comes
-            signs = hash(tuple(map(self.files.read, SIGNS)))
+            signs = hash(tuple(map(self.host.files.read, SIGNS)))
             if signs != self._signs or now - self._taken_at >= LONGEST_S:
                 self._signs = signs
                 self._taken_at = now
-                self.start(*COMMAND)
+                TAKE.apply(self.host)

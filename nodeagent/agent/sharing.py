@@ -1,4 +1,4 @@
-"""Servers give new machines the program and Consul's image.
+"""Servers give new machines the program and Consul's image, and other nodes the sealed backups.
 
 So nothing has to be hosted elsewhere for a cluster, and no server is special. The files go over
 plain HTTP to whoever asks: user-data names both by their SHA-256, and a machine takes nothing else.
@@ -7,6 +7,7 @@ plain HTTP to whoever asks: user-data names both by their SHA-256, and a machine
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Files
 from nodeagent.steps import identity
+from nodeagent.steps.backups import shelf
 
 log = logging.getLogger(__name__)
 
@@ -28,9 +30,13 @@ class Listens(Protocol):
         """Answer there and nowhere else; with an empty address, nowhere. Raises HostError."""
 
 
-def places(sha256: str) -> tuple[Path, ...]:
+def places(files: Files, sha256: str) -> tuple[Path, ...]:
     """Return where the file with this digest can be, if this node has it to give."""
-    return paths.release(sha256), paths.IMAGES / sha256
+    backups = []
+    with contextlib.suppress(HostError):
+        names = files.names(paths.BACKUPS)
+        backups = [paths.BACKUPS / name for name in names if name.endswith(shelf.ending(sha256))]
+    return paths.release(sha256), paths.IMAGES / sha256, paths.RESTORE_FILES / sha256, *backups
 
 
 @dataclass

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.backup import open_source
 from nodeagent.errors import Exit, UsageError
 
 
@@ -37,6 +38,8 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
     about = "go on without a firewall between here and the cluster"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
+    about = "bring the cluster back from this backup, which NAME/secrets.json opens"
+    parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -64,7 +67,11 @@ def run(arguments: argparse.Namespace) -> int:
     servers = [name for name in arguments.servers.split(",") if name]
     targets = machines.parse(text, servers)
     program = arguments.program or running_file()
-    order = Order(arguments.name, targets, program, arguments.may_be_open)
+    source = None
+    if arguments.restore is not None:
+        secrets_file = Path(arguments.name, cluster_files.SECRETS)
+        source = open_source(arguments.restore, arguments.name, secrets_file)
+    order = Order(arguments.name, targets, program, arguments.may_be_open, source)
 
     def say(line: str) -> None:
         # In one write: several machines are worked on at once, and print would split a line.

@@ -1,8 +1,8 @@
 """The verb `run`: the agent itself, as its systemd unit starts it.
 
 This file puts the agent together: the loop (`agent/daemon.py`), and what goes on beside its steps:
-the boot's timeline, pictures, files for new machines, the causes of trouble, answers to other
-commands, and the containers' services in Consul.
+the boot's timeline, pictures, backups, files for new machines, the causes of trouble, answers to
+other commands, and the containers' services in Consul.
 """
 
 from __future__ import annotations
@@ -48,8 +48,9 @@ def file_server() -> Listens:
     """Return what gives files to new machines; see agent/sharing.py."""
     from nodeagent.agent import sharing
     from nodeagent.machine.adapters.file_server import FileServer
+    from nodeagent.machine.adapters.files import LocalFiles
 
-    return FileServer(sharing.places)
+    return FileServer(partial(sharing.places, LocalFiles()))
 
 
 def _discovery() -> tuple[Registrar, Publisher]:
@@ -110,9 +111,9 @@ def run(arguments: argparse.Namespace) -> int:
 
     openssl.leave_out()  # before anything imports it
     ahead.ask()
-    from nodeagent.agent import daemon, pictures, sharing, timeline
+    from nodeagent.agent import backups, daemon, pictures, sharing, timeline
     from nodeagent.discovery import edge
-    from nodeagent.machine.adapters import program, steps_socket
+    from nodeagent.machine.adapters import steps_socket
     from nodeagent.spec import spec
     from nodeagent.steps.kv_keys import Keys
 
@@ -130,7 +131,8 @@ def run(arguments: argparse.Namespace) -> int:
         keys = Keys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)
-        loop.pictures = pictures.Pictures(host.files, host.clock, program.run)
+        loop.pictures = pictures.Pictures(host)
+        loop.backups = backups.Backups(host)
         files_for_others = sharing.Sharing(host.files, file_server)
         registrar, publisher = _discovery()
         never = threading.Event()  # nothing sets it: the threads end with the process

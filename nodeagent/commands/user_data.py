@@ -12,15 +12,18 @@ import logging
 import os
 import stat
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.backup import open_source
 from nodeagent.commands.node import need_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
+    from nodeagent.spec.secrets import ServerSecrets
     from nodeagent.spec.spec import Cluster, Role
 
 log = logging.getLogger(__name__)
@@ -45,6 +48,8 @@ def add_to(verbs: Any) -> None:
         help="what nodeagent secrets new wrote; servers get all of it, workers no cluster key; "
         "without --role, secrets.json, which is created if it is missing",
     )
+    about = "a backup, as a file or URL, from which the new servers bring the cluster back"
+    parser.add_argument("--restore", metavar="FILE", help=about)
     about = "a spec without role; left out on a server, the cluster as it is now"
     parser.add_argument("cluster", type=Path, metavar="CLUSTER.yaml", nargs="?", help=about)
 
@@ -53,11 +58,14 @@ def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
     from nodeagent.commands import given_spec
     from nodeagent.machine.adapters.web import WebFetcher
-    from nodeagent.operations import new_machines
+    from nodeagent.operations import cluster_files, new_machines
     from nodeagent.spec import spec
 
     secrets_file: Path | None = arguments.secrets_file
+    keys = None
     if arguments.cluster is None:
+        if arguments.restore is not None:
+            raise UsageError("--restore is for a new cluster: name its cluster file, too")
         need_root("user-data")
         from nodeagent.machine.adapters.node import this_machine
 
@@ -69,20 +77,40 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         cluster_file = given_spec.load(arguments.cluster, spec.Cluster)
         cluster = new_machines.settled(cluster_file, WebFetcher())
+        location = arguments.restore or cluster.restore.archive
+        if location and (arguments.restore or not cluster.restore.sha256):
+            secrets_here = secrets_file or Path(cluster_files.SECRETS)
+            cluster, keys = with_backup(cluster, location, secrets_here)
     if not cluster.join and cluster.servers > 1:
         log.warning(
             "the cluster file has no `join`, so this is for the first server alone; the others "
             "need its address there"
         )
     if arguments.role is None:
-        return write_files(cluster, secrets_file)
-    return write_one(cluster, arguments.role, secrets_file)
+        return write_files(cluster, secrets_file, keys)
+    return write_one(cluster, arguments.role, secrets_file, keys)
 
 
-def write_files(cluster: Cluster, secrets_file: Path | None) -> int:
+def with_backup(
+    cluster: Cluster, location: str, secrets_file: Path
+) -> tuple[Cluster, ServerSecrets | None]:
+    """Check a backup; return the cluster that begins with it, and the keys that it has to have."""
+    from nodeagent.machine.adapters.web import at_hand
+    from nodeagent.spec.spec import Restore
+
+    archive = location if "://" in location else cluster.restore.archive
+    with at_hand(location) as path:
+        source = open_source(path, cluster.cluster, secrets_file if cluster.is_secured else None)
+    if archive is None:
+        place = paths.RESTORE_FILES / source.sha256
+        print(f"Copy {location} to one of the new servers, as\n{place}", file=sys.stderr)
+    return replace(cluster, restore=Restore(archive=archive, sha256=source.sha256)), source.keys
+
+
+def write_files(cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets | None) -> int:
     """Write the keys, if there are none, and user-data for each role to this directory.
 
-    `secrets_file` names the keys' file; None for secrets.json here.
+    `secrets_file` names the keys' file; None for secrets.json here. `keys` count in its place.
     """
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
@@ -92,13 +120,12 @@ def write_files(cluster: Cluster, secrets_file: Path | None) -> int:
     files = LocalFiles()
     pki = LocalPki()
     clock = SystemClock()
-    keys = None
-    if cluster.is_secured:
+    if cluster.is_secured and keys is None:
         file = secrets_file or Path(cluster_files.SECRETS)
         if not files.exists(file):
             print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
         keys = cluster_files.keys(file, files, pki, clock)
-    elif secrets_file is not None:
+    elif secrets_file is not None and not cluster.is_secured:
         raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
     now = clock.now()
     paths_written = cluster_files.write_user_data(cluster, Path(), keys, pki, files, now)
@@ -107,22 +134,25 @@ def write_files(cluster: Cluster, secrets_file: Path | None) -> int:
     return Exit.OK
 
 
-def write_one(cluster: Cluster, role: Role, secrets_file: Path | None) -> int:
+def write_one(
+    cluster: Cluster, role: Role, secrets_file: Path | None, keys: ServerSecrets | None
+) -> int:
     """Write user-data for one role to standard output.
 
     `secrets_file` holds the servers' secrets, for workers' user-data too; None without security.
+    `keys` count in its place.
     """
     from nodeagent.operations import userdata
 
     secrets_json = None
-    if secrets_file is not None:
+    if secrets_file is not None or keys is not None:
         from nodeagent.machine.adapters.clock import SystemClock
         from nodeagent.machine.adapters.files import LocalFiles
         from nodeagent.machine.adapters.pki import LocalPki
         from nodeagent.spec import secrets
 
         pki = LocalPki()
-        server_secrets = secrets.load(secrets_file, "server", LocalFiles(), pki)
+        server_secrets = keys or secrets.load(secrets_file or Path(), "server", LocalFiles(), pki)
         assert isinstance(server_secrets, secrets.ServerSecrets)
         now = SystemClock().now()
         secrets_json = userdata.secrets_text(cluster, role, server_secrets, pki, now)

@@ -36,6 +36,7 @@ VERBS = {
     "pause": Verb("pause", "have the agent watch and change nothing, until `resume`"),
     "resume": Verb("pause", "have the agent continue after a pause"),
     "recover": Verb("recover", "continue with only this server after losing quorum for good"),
+    "backup": Verb("backup", "list the cluster's backups, take one, or get something out of one"),
     "install": Verb("install", "put the program, its units and a spec in place"),
     "bootstrap": Verb("bootstrap", "create a cluster from existing machines, over SSH"),
     "bake": Verb(
@@ -58,5 +59,9 @@ VERBS = {
     "update-here": Verb(
         "update_here", "update this machine in its turn; nodeagent-update.service runs it"
     ),
+    "backup-here": Verb(
+        "backup", "take, copy and send the backups that are due; the agent runs it"
+    ),
+    "restore-here": Verb("backup", "restore the cluster on this new server; the agent runs it"),
     "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
 }

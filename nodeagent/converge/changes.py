@@ -259,6 +259,31 @@ class BeginUnit:
 
 
 @dataclass(frozen=True)
+class RunBeside:
+    """Start a command outside the agent's sandbox, as a unit that has no file.
+
+    It ends before the agent does: whoever stops that may go on to remove its files.
+    """
+
+    unit: str
+    purpose: str  # completes "it is to …"
+    command: tuple[str, ...]
+    properties: tuple[str, ...] = ()  # of the unit, as NAME=VALUE
+
+    def __str__(self) -> str:
+        return self.purpose
+
+    def apply(self, host: Host) -> None:
+        properties = [f"PartOf={paths.AGENT_UNIT}", f"After={paths.AGENT_UNIT}", *self.properties]
+        host.systemd.execute(
+            *("systemd-run", "--quiet", "--collect", f"--unit={self.unit}"),
+            f"--description=nodeagent: {self.purpose}",
+            *(f"--property={each}" for each in properties),
+            *self.command,
+        )
+
+
+@dataclass(frozen=True)
 class StopUnit:
     """Stop a unit; if it is enabled, it starts again at the next boot."""
 

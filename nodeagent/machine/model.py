@@ -87,6 +87,7 @@ class SwarmInfo:
     nodes: int = 0  # in the whole Swarm; managers only
     error: str = ""  # why it is not in touch with its Swarm, such as a missing leader
     address: str = ""  # where the other nodes reach it; without a port
+    managers: tuple[str, ...] = field(default=(), compare=False)  # ip:port of those that it knows
 
 
 @dataclass(frozen=True)

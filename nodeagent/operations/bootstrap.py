@@ -32,11 +32,12 @@ from nodeagent.errors import (
 )
 from nodeagent.machine.protocols import Clock, Files, Pki, Shell, Web
 from nodeagent.operations import cluster_files, machines, userdata
+from nodeagent.operations.backups.source import Source
 from nodeagent.operations.machines import MachineFacts, Target
 from nodeagent.operations.userdata import StagedFile
 from nodeagent.spec import spec
 from nodeagent.spec.kinds import PRIVATE
-from nodeagent.spec.spec import NEW_IMAGE, Agent, Cluster, Consul, Role
+from nodeagent.spec.spec import NEW_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 
 PATIENCE_S = 600.0  # for a machine to boot, and for a node to be ready
 LOGIN_S = 90.0  # for one that answers and refuses the login
@@ -71,6 +72,7 @@ class Order:
     targets: tuple[Target, ...]
     program: Path  # the file of a release
     may_be_open: bool = False  # no firewall is before the machines, and that is meant
+    source: Source | None = None  # the backup that the cluster is to begin with
 
     @property
     def directory(self) -> Path:
@@ -103,6 +105,8 @@ class Bootstrap:
         self.check(order, facts)
         new_targets = _without_cluster(order.targets, facts)
         running_servers = [server for server in order.servers if server not in new_targets]
+        if order.source is not None:
+            self._check_restoration(order.source, running_servers)
         if new_targets and running_servers:
             self._join(new_targets, running_servers[0])
         elif new_targets:
@@ -200,6 +204,16 @@ class Bootstrap:
                 "(or add --open, if they need none)"
             )
 
+    def _check_restoration(self, source: Source, running_servers: Sequence[Target]) -> None:
+        """Refuse servers that are nodes, unless an earlier call with this backup made them."""
+        for server in running_servers:
+            node_yaml = self.shell.run(server.ssh, 'cat "$1"', str(paths.SPEC), timeout_s=COMMAND_S)
+            if source.sha256 not in node_yaml:
+                raise RefusedError(
+                    f"{server.name} is a server of a cluster already, and a backup is restored "
+                    "onto new ones: go on from it with `nodeagent recover`, or `nodeagent reset` it"
+                )
+
     def _is_open(self, target: Target) -> bool:
         """Whether it can be reached from outside the cluster's network, past any firewall."""
         if target.ssh.rpartition("@")[2] == target.address:
@@ -224,15 +238,20 @@ class Bootstrap:
         """
         cluster = self._cluster(order, facts)
         keys = None
-        if cluster.is_secured:
+        server = next(target for target in targets if target.role == "server")
+        if order.source is not None:
+            keys = order.source.keys
+            sha256 = order.source.sha256
+            cluster = replace(cluster, restore=Restore(sha256=sha256))
+            self._send(server, order.source.path, paths.RESTORE_FILES / sha256, sha256)
+        elif cluster.is_secured:
             file = order.directory / cluster_files.SECRETS
             keys = cluster_files.keys(file, self.files, self.pki, self.clock)
         # Where the owner names no source, new machines ask the cluster's servers for the program.
         if not cluster.agent.url and not cluster.agent.package:
             digest = self.web.digest(str(order.program))
             cluster = replace(cluster, agent=Agent(sha256=digest))
-            server = next(target for target in targets if target.role == "server")
-            self._send_program(server, order.program, digest)
+            self._send(server, order.program, paths.release(digest), digest)
 
         staged: FilesByRole = {}
         for role in {target.role for target in targets}:
@@ -248,6 +267,8 @@ class Bootstrap:
         file = order.directory / "cluster.yaml"
         owners_text = self.files.read(file) or ""
         defaults = spec.dump(new_cluster(order, facts))
+        if order.source is not None:
+            defaults = _as_it_was(order.source, defaults)
         text = completed(owners_text, defaults)
         cluster = spec.parse(text, str(file), Cluster)
         servers = len(order.servers)
@@ -258,15 +279,16 @@ class Bootstrap:
             )
         return cluster
 
-    def _send_program(self, server: Target, program: Path, digest: str) -> None:
-        """Have the other machines find the program at this server."""
-        path = str(paths.release(digest))
-        present = self.shell.run(server.ssh, 'sha256sum "$1" || :', path, timeout_s=COMMAND_S)
+    def _send(self, server: Target, file: Path, place: Path, digest: str) -> None:
+        """Have the other machines find a file at this server."""
+        present = self.shell.run(
+            server.ssh, 'sha256sum <"$1" || :', str(place), timeout_s=COMMAND_S
+        )
         if digest in present:
             return
-        self.say(f"{server.name}: send {program.name}")
-        content = program.read_bytes()
-        self.shell.run(server.ssh, KEEP, path, digest, stdin=content, timeout_s=PATIENCE_S)
+        self.say(f"{server.name}: send {file.name}")
+        content = file.read_bytes()
+        self.shell.run(server.ssh, KEEP, str(place), digest, stdin=content, timeout_s=PATIENCE_S)
 
     def _install(self, targets: Sequence[Target], staged: FilesByRole) -> None:
         """Make nodes of these machines, each with the files of its role."""
@@ -382,6 +404,16 @@ def new_cluster(order: Order, facts: FactsByName) -> Cluster:
         join=tuple(server.address for server in order.servers),
         consul=Consul(image=NEW_IMAGE),
     )
+
+
+def _as_it_was(source: Source, defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the cluster's file in a backup, with where the new machines are from the defaults."""
+    saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
+    for key in ("role", "restore"):
+        saved.pop(key, None)
+    # A node's spec that names no image means another one than a cluster file does.
+    saved["consul"] = {"image": spec.FIRST_IMAGE, **saved.get("consul", {})}
+    return saved | {key: defaults[key] for key in ("servers", "address", "join")}
 
 
 def completed(text: str, defaults: Mapping[str, Any]) -> str:

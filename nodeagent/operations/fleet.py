@@ -17,6 +17,8 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.agent.status import MARKS, SCHEMA_VERSION, paragraph, wrapped
 from nodeagent.errors import HostError
+from nodeagent.machine import backup_words
+from nodeagent.machine.backup_records import Summary
 from nodeagent.machine.model import NODE_SERVICE, OWN_SERVICES, JsonObject, service_id
 from nodeagent.machine.probes import Probes
 from nodeagent.machine.terminal_text import one_line, one_line_each
@@ -70,6 +72,22 @@ def read(probes: Probes) -> JsonObject:
         "sentence": one_line(sentence),
         "nodes": one_line_each(nodes),
         "services": one_line_each(services),
+        "backups": one_line_each(_backups(probes)),
+    }
+
+
+def _backups(probes: Probes) -> JsonObject | None:
+    """What this node's agent has last heard of the backups; None before it was first ready."""
+    try:
+        summary = Summary.parse(probes.read(str(paths.BACKUP_SUMMARY)))
+    except (HostError, OSError):
+        return None
+    if summary is None:
+        return None
+    return {
+        "sentence": backup_words.sentence(summary, probes.clock()["now"]),
+        "taken_at": summary.taken_at or None,
+        "sent_at": summary.sent_at or None,
     }
 
 
@@ -217,4 +235,6 @@ def text(fleet: JsonObject, columns: int) -> str:
         critical = [service["name"] for service in services if service["is_critical"]]
         tail = f"; critical on some node: {', '.join(critical)}" if critical else ""
         lines += paragraph(f"services: {len(services)}{tail}; see nodeagent services", columns)
+    if fleet["backups"]:
+        lines += paragraph(f"backups: {fleet['backups']['sentence']}", columns)
     return "\n".join(lines) + "\n"

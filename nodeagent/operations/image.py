@@ -134,6 +134,9 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.ENGINE_TLS,
             paths.ENGINE_ENVIRONMENT,
             paths.COLD,
+            paths.BACKUPS,
+            paths.BACKUP_WORK,
+            paths.RESTORE_FILES,
             Path(STAGE),
         ),
         "clones would claim to be this node": (
@@ -148,6 +151,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.UPDATE_TURN,
             paths.UPDATE_ASKED,
             paths.PAUSED,
+            paths.RESTORING,
             paths.DNS_ENVIRONMENT,
             paths.METRICS,
             paths.CLOUD_INIT_SCRIPT,

@@ -16,7 +16,8 @@ from nodeagent.errors import UsageError
 from nodeagent.machine.protocols import Host, Web
 from nodeagent.spec import spec
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Agent, Cluster, Consul, Spec
+from nodeagent.spec.spec import Agent, Cluster, Consul, Restore, Spec
+from nodeagent.steps.backups import gate
 from nodeagent.steps.consul_config import is_name
 
 
@@ -44,6 +45,8 @@ def cluster_here(host: Host) -> Cluster:
     values["join"] = _join(node, host)
     values["consul"] = _consul(node.consul, host)
     values["agent"] = Agent(sha256=digest)
+    if not gate.is_to_restore(node, host):
+        values["restore"] = Restore()
     return Cluster(**values)
 
 

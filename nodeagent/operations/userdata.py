@@ -23,7 +23,7 @@ from nodeagent.errors import Secret, UsageError
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import secrets, spec, yaml_nodes
 from nodeagent.spec.secrets import ServerSecrets
-from nodeagent.spec.spec import Agent, Cluster, Role, Spec
+from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
 LIMIT_BYTES = 64 * 1024
@@ -144,6 +144,8 @@ def _node(cluster: Cluster, role: Role) -> Spec:
         values[field.name] = getattr(cluster, field.name)
     values["agent"] = Agent()
     values["role"] = role
+    if role == "worker":
+        values["restore"] = Restore()
     return Spec(**values)
 
 

@@ -262,6 +262,8 @@ OFF = Kind(
 )
 DURATION = text(r"[1-9][0-9]{0,4}[mhd]", "a duration such as 30d, 12h or 5m")
 GRACE = text(r"[1-9][0-9]{0,4}[smhd]|never", "a duration such as 24h, 15m or 90s; or never")
+PERIOD = text(r"[1-9][0-9]{0,4}[mhd]|never", "a duration such as 1h, 15m or 1d; or never")
+COMMAND = text(r"\s*\S[\s\S]*", "a command for the shell")
 _DAY = "(Mon|Tue|Wed|Thu|Fri|Sat|Sun)"
 _TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"
 WINDOW = text(

@@ -231,6 +231,46 @@ class Updates:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Backups:
+    """The backups that the servers take of the cluster."""
+
+    every: str = _key(kinds.PERIOD, "how often one is taken; never: only when somebody asks", "1h")
+    size: str = _key(kinds.SIZE, "how much of a node's disk they may take together", "1g")
+    before: str | None = _key(
+        kinds.COMMAND,
+        "a shell command that runs on the server before each one, in an empty directory; the files "
+        "that it leaves there are in the backup",
+        None,
+    )
+    send: str | None = _key(
+        kinds.COMMAND,
+        "a shell command that takes each one away from the cluster; its path is $1",
+        None,
+    )
+
+    @property
+    def every_s(self) -> int:
+        """Return `every` in seconds; 0 for never."""
+        return 0 if self.every == "never" else _seconds(self.every)
+
+    @property
+    def size_bytes(self) -> int:
+        return int(self.size[:-1]) << {"k": 10, "m": 20, "g": 30}[self.size[-1]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Restore:
+    """The backup from which new servers bring the cluster back; servers that run ignore it."""
+
+    archive: str | None = _key(kinds.LOCATION, "the backup's file", None)
+    sha256: str | None = _key(
+        kinds.SHA256,
+        "its digest, which user-data adds; without `archive`, it comes from a server that has it",
+        None,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
 class Agent:
     """Where a new machine gets nodeagent from; none of these: it is baked into the image."""
 
@@ -278,6 +318,8 @@ class Cluster:
     diagnose: Diagnose = _key(Diagnose, "what nodeagent diagnose says", Diagnose())
     reaper: Reaper = _key(Reaper, "when a machine is taken out of the cluster", Reaper())
     updates: Updates = _key(Updates, "what the cluster updates by itself, and when", Updates())
+    backups: Backups = _key(Backups, "the cluster's backups", Backups())
+    restore: Restore = _key(Restore, "the backup that a new cluster begins with", Restore())
     agent: Agent = _key(Agent, "how new machines get nodeagent (used by user-data only)", Agent())
 
     @property
@@ -365,6 +407,8 @@ def _cross_check(spec: Any, complain: Complain) -> None:
     is_image = spec.consul.runtime == "container"
     _check_archive("consul", spec.consul, complain, is_shared=is_image)
     _check_archive("swarm", spec.swarm, complain, is_shared=False)
+    if isinstance(spec, Spec):
+        _check_archive("restore", spec.restore, complain, is_shared=True)
     if spec.swarm.mode == "classic" and not spec.is_secured:
         hint = "the Engine's port opens with mutual TLS or not at all: leave `security` out"
         complain("swarm.mode", "is classic, which needs security", hint)
@@ -375,7 +419,7 @@ def _cross_check(spec: Any, complain: Complain) -> None:
 
 
 def _check_archive(
-    section: str, source: Consul | Swarm, complain: Complain, *, is_shared: bool
+    section: str, source: Consul | Swarm | Restore, complain: Complain, *, is_shared: bool
 ) -> None:
     """Check that an archive has a digest; and a digest an archive, unless servers share that."""
     if source.archive and not source.sha256:

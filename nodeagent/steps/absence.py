@@ -17,14 +17,11 @@ from dataclasses import dataclass
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.machine import json_text
+from nodeagent.machine.durations import span
 from nodeagent.machine.model import Entry
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.members_state import MembersState, departures, node_names, why_needed
-
-MINUTE_S = 60
-HOUR_S = 3600
-DAY_S = 86_400
 
 NOTES_PER_GRACE_PERIOD = 100
 SHORTEST_INTERVAL_S = 10.0  # between two notes, however short the grace period is
@@ -158,17 +155,6 @@ def summaries(spec: Spec, state: MembersState) -> Iterator[str]:
                 obstacle = f"waiting for {spec.reaper.evidence} to confirm it"
             summary += f": {obstacle}"
         yield summary
-
-
-def span(duration_s: float) -> str:
-    """A duration in the largest unit that is not too coarse, rounded down: `47 h`, `2 d`."""
-    if duration_s >= 2 * DAY_S:
-        return f"{duration_s // DAY_S:.0f} d"
-    if duration_s >= HOUR_S:
-        return f"{duration_s // HOUR_S:.0f} h"
-    if duration_s >= MINUTE_S:
-        return f"{duration_s // MINUTE_S:.0f} min"
-    return f"{duration_s // 1:.0f} s"
 
 
 def _interval_s(spec: Spec) -> float:

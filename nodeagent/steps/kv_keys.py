@@ -52,6 +52,24 @@ class Keys:
         return f"{self.prefix}worker/releases/"
 
     @property
+    def backups(self) -> str:
+        """The prefix of the next two: see machine/backup_records.py."""
+        return f"{self.prefix}worker/backups/"
+
+    @property
+    def backup_index(self) -> str:
+        return f"{self.backups}index"
+
+    @property
+    def restored(self) -> str:
+        return f"{self.backups}restored"
+
+    @property
+    def backup_claim(self) -> str:
+        """Which server takes, sends or restores a backup now."""
+        return f"{self.prefix}backup-claim"
+
+    @property
     def restart_lock(self) -> str:
         """The lock of the node whose Engine is restarted. All nodes may write it."""
         return f"{self.prefix}engine-restart"

@@ -39,6 +39,7 @@ from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import SwarmInfo, SwarmNode
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import kv_keys, places
+from nodeagent.steps.backups import reunion
 from nodeagent.steps.native_state import NativeState
 from nodeagent.steps.swarm_record import Keys, Record, record_text
 
@@ -191,6 +192,8 @@ def _be_member(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record)
     is_removed = places.is_removed(state.standing, swarm.node_id)
     if is_removed and not swarm.is_manager:
         return change(LeaveSwarm("its managers have removed this node"))
+    if state.estrangement is not None:
+        return reunion.diff(state.estrangement)
     if swarm.state != "active":
         return _wait_for_managers(spec, state, swarm)
     if spec.is_server != swarm.is_manager:

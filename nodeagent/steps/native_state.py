@@ -27,6 +27,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import kv_keys, places, swarm_nodes
+from nodeagent.steps.backups import reunion
 from nodeagent.steps.swarm_record import Keys
 
 # The Engine's default for a new Swarm's networks is 10.0.0.0/24 and what follows.
@@ -50,6 +51,7 @@ class NativeState:
     names: Mapping[str, str] = field(default_factory=dict)  # all nodes' names by their addresses
     # Only where this Engine is no manager:
     standing: Entry = ABSENT  # the servers' answer whether the Swarm still lists this Engine
+    estrangement: reunion.Estrangement | None = None  # from a Swarm that was restored
     # Only where this server manages another Swarm than the recorded one:
     is_servers_choice: bool = False  # and a majority of the servers do
     # Only for a manager that holds the join lock:
@@ -94,7 +96,8 @@ def observe(spec: Spec, host: Host, engine: EngineInfo | None) -> NativeState:
     if state.has_moved:
         return _with_answering_managers(host, state)
     if swarm.node_id and not swarm.is_manager:
-        return _with_standing(spec, host, state)
+        estrangement = reunion.observe(spec, host, swarm, state.entries, state.managers)
+        return _with_standing(spec, host, replace(state, estrangement=estrangement))
     if _is_in_another_swarm(spec, state, swarm):
         is_servers_choice = _is_swarm_of_most_servers(spec, host)
         return replace(state, is_servers_choice=is_servers_choice)

@@ -36,6 +36,7 @@ from nodeagent.spec.address import address_of
 from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import Spec, server_names
 from nodeagent.steps import access, kv_keys, secrets, voter_names
+from nodeagent.steps.backups import gate
 from nodeagent.steps.consul_config import CONTAINER, asks_cloud, is_name
 from nodeagent.steps.patience import noted_s, outlast
 
@@ -83,6 +84,7 @@ class QuorumState:
     now_s: float = 0.0  # by the same clock
     is_alone: bool = False  # by a cloud's list, and it has never been in its cluster
     alone_since: str | None = None  # the file CONSUL_ALONE, see patience.py
+    restoration: gate.Restoration | None = None  # from a backup, which has to come first
 
     @property
     def living_servers(self) -> tuple[Member, ...]:
@@ -132,6 +134,7 @@ def _observe_led(spec: Spec, host: Host, state: QuorumState) -> QuorumState:
             voters = tuple(host.consul.voters().values())
             state = replace(state, voters=voters)
         state = replace(state, access=_observe_access(spec, host))
+    state = replace(state, restoration=gate.observe(spec, host))
     servers_by_srv = host.resolver.consul_servers(spec.domain)
     state = replace(state, servers_by_srv=servers_by_srv)
     if len(servers_by_srv) < spec.majority:
@@ -290,6 +293,8 @@ def _with_leader(spec: Spec, state: QuorumState) -> Plan:
         rules = _missing_rules(spec, state.access)
         if rules:
             return change(*rules)
+    if state.restoration is not None:  # before DNS, which has the old servers half way through it
+        return gate.diff(state.restoration)
     named = _count_servers_in_dns(state)
     if named < spec.majority:
         return wait(

@@ -247,6 +247,44 @@ def measure_rest(machines: Sequence[Machine], options: Options) -> Iterator[Tabl
     cluster.wait_ready(machines)
 
 
+#: Creates services that run nothing, each with a secret of its own; $1 is the first, $2 the last.
+SERVICES = """for n in $(seq $1 $2); do
+    head -c 1000 /dev/urandom | docker secret create s$n - >/dev/null
+    docker service create -qd --name s$n --replicas 0 --secret s$n --no-resolve-image none
+done"""
+#: Prints what a backup takes: seconds, those of a processor, MiB of memory and KiB of the disk.
+TIMED_BACKUP = """import os, subprocess, time
+began = time.monotonic()
+taking = subprocess.Popen(["nodeagent", "backup", "--now"], stdout=subprocess.PIPE, text=True)
+size = os.stat(taking.stdout.read().strip()).st_size
+usage = os.wait4(taking.pid, 0)[2]
+print(time.monotonic() - began, usage.ru_utime + usage.ru_stime)
+print(usage.ru_maxrss / 1024, size / 1024)
+"""
+
+
+def measure_backups(machines: Sequence[Machine], options: Options) -> Iterator[Table]:
+    """Take backups of a Swarm that grows."""
+    server = machines[0]
+    table = Table(
+        "A backup",
+        "Of `nodeagent backup --now` on a server, while the other nodes copy the one before. Each "
+        "service has a secret of 1,000 random bytes. Consul's and the Engine's part is not counted."
+        " Between two backups there is no process for them: see the agent at rest.",
+        "1 service",
+    )
+    quantities = ("time, s", "processor, s", "memory, MB", "file, KiB")
+    for first, last, column in ((1, 1, "1 service"), (2, 300, "300 services")):
+        server.sh(f"set -- {first} {last}\n{SERVICES}", timeout_s=600)
+        for _ in range(options.rounds):
+            said = server.run("python3", "-c", TIMED_BACKUP, timeout_s=120).stdout
+            for quantity, value in zip(quantities, said.split(), strict=True):
+                table.add(quantity, column, float(value))
+        yield table
+    server.sh("docker service rm $(docker service ls -q)", timeout_s=600)
+    server.sh("docker secret rm $(docker secret ls -q)", timeout_s=600)
+
+
 def measure_services(machines: Sequence[Machine], options: Options) -> Iterator[Table]:
     """Look at one worker without containers, and with many that are services in Consul."""
     worker = machines[-1]
@@ -399,6 +437,7 @@ PARTS: Mapping[str, Part] = {
     "memory": Part(one_alone, measure_memory),
     "rest": Part(native_four, measure_rest),
     "services": Part(native_four, measure_services, has_old=False),
+    "backups": Part(native_four, measure_backups, has_old=False),
     "commands": Part(native_four, measure_commands),
     "native": Part(native_four, measure_native),
     "classic": Part(classic_four, measure_classic, has_old=False),

@@ -755,7 +755,7 @@ class Lab:
             "http",
             *(sys.executable, "-m", "http.server", str(HTTP_PORT)),
             *("--bind", GATEWAY, "--directory", self.http_root),
-            listens=lambda pid: _listens(pid, "tcp", HTTP_PORT),
+            listens=lambda pid: is_listening_on(pid, "tcp", HTTP_PORT),
         )
 
     def dns(
@@ -792,7 +792,7 @@ class Lab:
             "dns",
             "dnsmasq",
             f"--conf-file={self.state_dir}/dns.conf",
-            listens=lambda pid: _listens(pid, "udp", 53),
+            listens=lambda pid: is_listening_on(pid, "udp", 53),
         )
 
     # -- its machines
@@ -855,7 +855,7 @@ class Lab:
         return machines
 
 
-def _listens(pid: int, protocol: str, port: int) -> bool:
+def is_listening_on(pid: int, protocol: str, port: int) -> bool:
     """Whether something listens on `GATEWAY`, port `port`, in a process's network namespace.
 
     `protocol` is tcp or udp. Their tables below /proc/PID/net have addresses in hexadecimal digits,

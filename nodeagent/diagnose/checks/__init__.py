@@ -10,6 +10,7 @@ from typing import Any
 
 from nodeagent.diagnose.checks import (
     agent,
+    backups,
     cloudinit,
     consul,
     containers,
@@ -73,6 +74,7 @@ CHECKS: tuple[Check, ...] = (
     *containers.CHECKS,
     *engine.CHECKS,
     *swarm.CHECKS,
+    *backups.CHECKS,
     *agent.CHECKS,
     *use.CHECKS,
 )

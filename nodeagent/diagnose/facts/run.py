@@ -98,6 +98,11 @@ def _status(context: Context) -> AgentStatus:
     return cast("AgentStatus", as_object(context.text(paths.STATUS)))
 
 
+def _backups(context: Context) -> str:
+    """Return what the agent has last heard of the cluster's backups, for `Summary.parse`."""
+    return context.text(paths.BACKUP_SUMMARY)
+
+
 def _clock(context: Context) -> Clock:
     return cast("Clock", context.probes.clock())
 
@@ -207,5 +212,6 @@ UNITS = Source("units", lambda context: context.units)
 SPEC = Source("spec", _spec)
 MODE = Source("mode", lambda context: context.mode)
 STATUS = Source("status", _status)
+BACKUPS = Source("backups", _backups)
 PROGRESS = Source("progress", _progress)
-SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, PROGRESS)
+SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, BACKUPS, PROGRESS)

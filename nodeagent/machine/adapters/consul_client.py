@@ -62,24 +62,38 @@ class ConsulClient:
     def delete(self, path: str, body: object = None) -> Any:
         return self._call("DELETE", path, body, {})
 
+    def transfer(self, method: str, path: str, data: bytes | None) -> bytes:
+        """Send and receive what is no JSON."""
+        status, answer = self._exchange(method, path, data, {})
+        if status >= http.client.BAD_REQUEST:
+            raise ConsulRefusedError(status, answer.decode("utf-8", "replace"))
+        return answer
+
     def _call(self, method: str, path: str, body: object, parameters: dict[str, object]) -> Any:
+        data = None if body is None else json.dumps(body).encode()
+        status, answer = self._exchange(method, path, data, parameters)
+        text = answer.decode("utf-8", "replace")
+        if status == http.client.NOT_FOUND and method == "GET":
+            text = "null"
+        elif status >= http.client.BAD_REQUEST:
+            raise ConsulRefusedError(status, text)
+        return json_text.parse_answer(text or "null")
+
+    def _exchange(
+        self, method: str, path: str, data: bytes | None, parameters: dict[str, object]
+    ) -> tuple[int, bytes]:
         headers = {"X-Consul-Token": self.token} if self.token else {}
-        data = None if body is None else json.dumps(body)
         connection = self._connection()
         try:
             connection.request(method, target(f"/v1/{path}", parameters), data, headers)
             response = connection.getresponse()
-            text = response.read().decode("utf-8", "replace")
+            answer = response.read()
         except BaseException:
             connection.close()
             raise
         self._idle.append(connection)
-        if response.status == http.client.NOT_FOUND and method == "GET":
-            text = "null"
-        elif response.status >= http.client.BAD_REQUEST:
-            raise ConsulRefusedError(response.status, text)
         self.index = response.getheader("X-Consul-Index") or ""
-        return json_text.parse_answer(text or "null")
+        return response.status, answer
 
     def _connection(self) -> _Connection:
         """Return a connection that nobody else uses: an older one, if Consul has kept it."""

@@ -247,11 +247,11 @@ class DockerDaemon:
         if info is None or not info.swarm.is_manager:  # it would make up a Swarm
             raise HostError(operation, self._name, "it is not a manager")
         with self._call(operation, JOIN_TIMEOUT_S) as client:
-            client.post("swarm/init", {**_swarm_address(address), "ForceNewCluster": True})
+            client.post("swarm/init", {**swarm_address(address), "ForceNewCluster": True})
 
     def swarm_init(self, address: str, labels: Mapping[str, str], pool: str = "") -> None:
         with self._call("initialise a Swarm on", JOIN_TIMEOUT_S) as client:
-            body = {**_swarm_address(address), "Spec": {"Labels": dict(labels)}}
+            body = {**swarm_address(address), "Spec": {"Labels": dict(labels)}}
             if pool:
                 body |= {"DefaultAddrPool": [pool], "SubnetSize": 24}
             client.post("swarm/init", body)
@@ -264,7 +264,7 @@ class DockerDaemon:
             raise HostError("join a Swarm on", self._name, cause)
         try:
             with self._call(f"join the Swarm through {manager} on", JOIN_TIMEOUT_S) as client:
-                body = {**_swarm_address(address), "RemoteAddrs": [manager], "JoinToken": token}
+                body = {**swarm_address(address), "RemoteAddrs": [manager], "JoinToken": token}
                 client.post("swarm/join", body)
         except HostError as error:
             # A join that the Engine gave up on goes on in the background (moby
@@ -471,7 +471,7 @@ def _unless_gone() -> Iterator[None]:
             raise
 
 
-def _swarm_address(address: str) -> JsonObject:
+def swarm_address(address: str) -> JsonObject:
     """Return where the others find a node of the Swarm, as `init` and `join` take it."""
     return {"AdvertiseAddr": address, "ListenAddr": f"{address}:{paths.SWARM_MANAGER_PORT}"}
 

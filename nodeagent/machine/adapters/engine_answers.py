@@ -37,6 +37,7 @@ def swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
         nodes=int(swarm.get("Nodes") or 0),
         error=_text(swarm, "Error"),
         address=_text(swarm, "NodeAddr"),
+        managers=tuple(sorted(_text(each, "Addr") for each in swarm.get("RemoteManagers") or ())),
     )
 
 

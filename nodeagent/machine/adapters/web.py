@@ -6,7 +6,9 @@ to a file beside their target, which takes its place when the digest is right.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -51,6 +53,22 @@ class WebFetcher:
         except (OSError, urllib3.exceptions.HTTPError) as error:
             raise HostError("fetch", location, error) from error
         return digest.hexdigest()
+
+
+@contextlib.contextmanager
+def at_hand(location: str) -> Iterator[Path]:
+    """Yield the path of a file, or of a download that is removed afterwards; raises HostError."""
+    if "://" not in location:
+        yield Path(location)
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "download")
+        try:
+            with path.open("wb") as file:
+                file.writelines(_chunks(location))
+        except (OSError, urllib3.exceptions.HTTPError) as error:
+            raise HostError("fetch", location, error) from error
+        yield path
 
 
 def _chunks(location: str) -> Iterator[bytes]:

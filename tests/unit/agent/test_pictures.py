@@ -8,14 +8,16 @@ from tests.unit.fakes import World, make_spec
 
 def minutes_of_pictures(rounds: int, not_ready: range = range(0), mount_at: int = -1) -> list[int]:
     """Return in which minutes one was taken, of an agent that has a round in each."""
-    host = World().machine(make_spec(), "10.10.0.11").host
+    machine = World().machine(make_spec(), "10.10.0.11")
+    host = machine.host
     minutes: list[int] = []
-    minute = 0
-    pictures = Pictures(host.files, host.clock, lambda *_: minutes.append(minute))
+    pictures = Pictures(host)
     for minute in range(rounds):
         if minute == mount_at:
             host.files.write(SIGNS[0], "one more", None)
         pictures.settle(is_ready=minute not in not_ready)
+        if len(machine.systemd.executed) > len(minutes):
+            minutes.append(minute)
         host.clock.wait(60)
     return minutes
 

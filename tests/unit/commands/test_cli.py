@@ -36,12 +36,12 @@ SECURED = SPEC.replace("role: server\n", "").replace("[]\nsecurity: off", "[10.1
 VERBS = [
     *("run", "apply", "plan", "leave", "reset", "status", "diagnose", "changes", "timeline"),
     *("update", "services", "compose", "consul"),
-    *("pause", "resume", "recover"),
+    *("pause", "resume", "recover", "backup"),
     *("install", "bootstrap", "bake", "seal", "verify-image", "secrets"),
     *("secrets new", "secrets rotate", "secrets forget", "user-data", "validate", "schema"),
-    *("before-engine", "before-daemons", "update-here", "picture"),
+    *("before-engine", "before-daemons", "update-here", "backup-here", "restore-here", "picture"),
 ]
-HEAVY = ("docker", "requests", "dns", "psutil", "cryptography")
+HEAVY = ("docker", "requests", "dns", "psutil", "cryptography", "nacl")
 Out = pytest.CaptureFixture[str]
 
 

@@ -57,6 +57,26 @@ SHOWN_BY = {
             updates_of_two::other_updaters_leave_the_engine_alone
             updates_of_two::with_updates_the_two_files_go""",
     },
+    "backups.md": {
+        "Backups": """
+            backups::they_are_taken_and_copied_by_themselves
+            restore::a_backup_of_each_format_by_bootstrap""",
+        "Send them away": """
+            backups::the_pages_lines_send_them_away
+            backups::commands_that_fail_are_told_of_and_cost_no_backup""",
+        "Restore": """
+            restore::all_five_are_lost_and_then_the_servers
+            restore::a_backup_of_each_format_by_bootstrap
+            restore::an_old_backup_with_keys_that_the_owner_has_not""",
+        "Labels": """
+            restore::all_five_are_lost_and_then_the_servers
+            restore::killed_after_every_change_under_the_old_names""",
+        "Workers that have survived": """
+            restore::killed_after_every_change_under_the_old_names
+            restore::an_old_backup_with_keys_that_the_owner_has_not""",
+        "Bring one thing back": "backups::what_was_removed_is_brought_back",
+        "Add files of your own": "backups::commands_that_fail_are_told_of_and_cost_no_backup",
+    },
     "dns.md": {
         "DNS": """
             dns::names_resolve_everywhere
@@ -157,8 +177,6 @@ SHOWN_BY = {
         "Recover a lost Consul database": """
             lost_consul::its_cluster_goes_on_as_it_is_told
             recover::all_of_consuls_data_is_lost_and_the_swarm_goes_on
-            newer_versions::a_snapshot_brings_back_what_all_servers_have_lost""",
-        "Keep backups": """
             newer_versions::a_snapshot_brings_back_what_all_servers_have_lost
             other_machines::the_cluster_of_the_article""",
         "Copied disks": """

@@ -308,6 +308,8 @@ class FakeSystemd:
             raise HostError("run", command[0], self.machine.config_error)
         if command[0] in self.failing_commands:
             raise HostError("run", command[0], self.failing_commands[command[0]])
+        if command[0] == "systemd-run" and f"--unit={paths.RESTORE_UNIT}" in command:
+            self.units[paths.RESTORE_UNIT] = Unit("loaded", "active")  # the others end at once
         if "rm" in command:
             for path in command[command.index("-rf") + 1 :]:
                 self.machine.files.remove_tree(Path(path))

@@ -12,11 +12,12 @@ import pytest
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import Cycle, make, preview, run_cycle
 from nodeagent.errors import HostError
+from nodeagent.machine import durations
 from nodeagent.machine.model import Entry, Member, Op, Service, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.rotate import Rotation
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, absence, access, kv_keys, members, swarm_record
+from nodeagent.steps import STEPS, access, kv_keys, members, swarm_record
 from nodeagent.steps.absence import Absence
 from nodeagent.steps.members_state import MembersState
 from tests.unit.branches import Apply, Killed, killed_at_each_change
@@ -408,7 +409,7 @@ def test_plan(spec: Spec, state: MembersState | None, plan: list[str]) -> None:
      (3600, "1 h"), (86399, "23 h"), (DAY_S, "24 h"), (3 * DAY_S, "3 d")],
 )  # fmt: skip
 def test_a_time_as_people_say_it(for_s: float, text: str) -> None:
-    assert absence.span(for_s) == text
+    assert durations.span(for_s) == text
 
 
 # -- whole worlds

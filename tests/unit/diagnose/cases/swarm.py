@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from tests.unit.diagnose.cases import GONE, NOW, Case
@@ -46,7 +47,26 @@ def overlay(most: int) -> dict[str, Any]:
     return {"swarm.overlay": with_(nodes=[there])}
 
 
+def backups(hours_ago: float, **others: Any) -> dict[str, Any]:
+    at = NOW - hours_ago * 3600
+    return {"backups": json.dumps({"every_s": 3600, "since": at, "taken_at": at, **others})}
+
+
 CASES = (
+    Case("no-backup", "swarm.backups", "none yet", backups(4, taken_at=0)),
+    Case("old-backup", "swarm.backups", "the last is 4 h old", backups(4)),
+    Case(
+        "backup-not-sent",
+        "swarm.backups",
+        "has not left the cluster; backups.send has failed",
+        backups(0, has_command=True, trouble="backups.send has failed"),
+    ),
+    Case(
+        "backup-without-dump",
+        "swarm.backups",
+        "lacks your files",
+        backups(0, trouble="backups.before has failed"),
+    ),
     Case("expired", "swarm.files", "expired 3 days ago", certificate(not_after=NOW - 3 * 86400)),
     Case(
         "no-key",

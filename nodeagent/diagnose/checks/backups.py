@@ -1,0 +1,32 @@
+"""Whether the cluster could be restored, if it were lost now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from nodeagent.diagnose.facts.run import BACKUPS, CLOCK, SPEC, STATUS
+from nodeagent.diagnose.findings import Check, Facts, Finding, warning
+from nodeagent.machine import backup_words
+from nodeagent.machine.backup_records import Summary
+
+
+def _backups(facts: Facts) -> Iterator[Finding]:
+    """Only a ready node hears of new ones, and only a server can do something about them."""
+    summary = Summary.parse(facts.newer(BACKUPS.name, ""))
+    if summary is None or facts[SPEC].get("role") != "server":
+        return
+    if facts[STATUS].get("state") != "ready":
+        return
+    now = facts[CLOCK]["now"]
+    is_unsent = summary.has_command and summary.sent_at < summary.taken_at
+    is_unsent &= backup_words.is_late(summary, summary.sent_at, now)
+    if backup_words.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
+        cause = f"backups: {backup_words.sentence(summary, now)}"
+    elif "backups.before" in summary.trouble:
+        cause = "the last backup lacks your files, for backups.before has failed"
+    else:
+        return
+    yield warning(cause=cause, fix=("nodeagent backup --now",), lasts=True)
+
+
+CHECKS = (Check("swarm.backups", "swarm", "the cluster has a recent backup", _backups),)

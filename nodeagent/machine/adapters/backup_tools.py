@@ -1,0 +1,246 @@
+"""The adapter behind `BackupTools` (machine/backup_tools.py), which says what its methods do."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import json
+import os
+import signal
+import socket
+import ssl
+import subprocess
+import tarfile
+import tempfile
+import time
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.errors import HostError
+from nodeagent.machine.adapters import backup_file, swarm_log
+from nodeagent.machine.adapters.consul import LocalConsul
+from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, DockerDaemon, swarm_address
+from nodeagent.machine.model import JsonObject, Member
+from nodeagent.machine.swarm_store import SwarmStore
+
+SNAPSHOT_S = 300  # for each part of Consul's answer
+CONNECT_S = 2.0
+MOST_AT_ONCE = 64  # addresses that are tried
+LAST_OUTPUT_BYTES = 300  # of an owner's command that fails
+
+
+class _Consul(LocalConsul):
+    def snapshot(self) -> bytes:
+        with self._call("take a snapshot of", timeout_s=SNAPSHOT_S) as client:
+            return client.transfer("GET", "snapshot", None)
+
+    def restore(self, snapshot: bytes) -> None:
+        with self._call("restore the snapshot of", timeout_s=SNAPSHOT_S) as client:
+            client.transfer("PUT", "snapshot", snapshot)
+
+    def enter(self, member: Member) -> None:
+        """As consul agent/consul/leader.go, `handleAliveMember`."""
+        check = {"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "passing"}
+        node = {"ID": member.node_id, "Node": member.name, "Address": member.address}
+        service = {"ID": "consul", "Service": "consul", "Port": paths.CONSUL_RPC_PORT}
+        with self._call(f"register {member.name} in") as client:
+            body = {**node, "Check": check, "Service": service if member.server else None}
+            client.put("catalog/register", body)
+
+
+class _Engine(DockerDaemon):
+    def contents(self) -> JsonObject:
+        with self._call("list what is in the Swarm of", JOIN_TIMEOUT_S) as client:
+            contents = {kind: client.get(f"{kind}s") for kind in ("service", "secret", "config")}
+            contents["network"] = client.get("networks", filters=json.dumps({"scope": ["swarm"]}))
+            contents["swarm"] = client.get("swarm")
+            return contents
+
+    def create(self, kind: str, definition: JsonObject, account: str) -> str:
+        with (
+            self._call(f"create the {kind} {definition['Name']} on") as client,
+            client.stream("POST", f"{kind}s/create", {}, definition, account) as answer,
+        ):
+            created = json.load(answer)
+            return str(created.get("ID") or created["Id"])
+
+    def unlock_key(self) -> str:
+        with self._call("ask for the unlock key of") as client:
+            return str(client.get("swarm/unlockkey")["UnlockKey"])
+
+    def begin(self, swarm_spec: JsonObject, address: str) -> None:
+        # With the settings as they were: those that are left out would turn autolock off.
+        body = {**swarm_address(address), "ForceNewCluster": True, "Spec": swarm_spec}
+        with self._call("start the restored Swarm on", SNAPSHOT_S) as client:
+            client.post("swarm/init", body)
+
+
+@contextlib.contextmanager
+def _failing_as(operation: str, target: str | Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise HostError(operation, target, error) from error
+
+
+class LocalBackupTools:
+    """Works on this machine; the two daemons are connected when they are first asked."""
+
+    def __init__(
+        self, *, consul_port: int = paths.CONSUL_HTTP_PORT, socket: Path = paths.ENGINE_SOCKET
+    ) -> None:
+        self._consul = _Consul(port=consul_port)
+        self._engine = _Engine(socket=socket, name="the Docker Engine")
+
+    def write_backup(
+        self, path: Path, cluster: str, key: bytes, parts: Mapping[str, bytes], owners: Path
+    ) -> None:
+        with _failing_as("write", path):
+            path.touch(0o600)
+            backup_file.write(path, cluster, key, parts, owners, paths.SPARE_BYTES)
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+                # So that what is read back comes from the disk.
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def read_backup(
+        self, path: Path, key: bytes, into: Path | None = None
+    ) -> tuple[dict[str, bytes], list[str]]:
+        with _failing_as("read" if into is None else "unpack", path):
+            return backup_file.read(path, key, into)
+
+    def size(self, path: Path) -> int:
+        with _failing_as("read", path):
+            return path.stat().st_size
+
+    def digest(self, path: Path) -> str:
+        digest = hashlib.sha256()
+        with _failing_as("read", path), path.open("rb") as file:
+            while piece := file.read(backup_file.PIECE_BYTES):
+                digest.update(piece)
+        return digest.hexdigest()
+
+    def consul_snapshot(self) -> bytes:
+        snapshot = self._consul.snapshot()
+        if not is_whole_snapshot(snapshot):  # one that breaks off has the status 200, too
+            raise HostError("take a snapshot of", "Consul", "its checksums are wrong")
+        return snapshot
+
+    def restore_consul(self, snapshot: bytes) -> None:
+        self._consul.restore(snapshot)
+
+    def enter_in_catalogue(self, member: Member) -> None:
+        self._consul.enter(member)
+
+    def swarm_contents(self) -> JsonObject:
+        return self._engine.contents()
+
+    def swarm_create(self, kind: str, definition: JsonObject, account: str = "") -> str:
+        return self._engine.create(kind, definition, account)
+
+    def read_swarm(self, directory: Path) -> SwarmStore:
+        unlock_key = self._engine.unlock_key()
+        with _failing_as("read the Swarm's log in", directory):
+            return swarm_log.read(directory, unlock_key)
+
+    def begin_swarm(
+        self, directory: Path, store: SwarmStore, swarm_spec: JsonObject, address: str
+    ) -> None:
+        info = self._engine.info()
+        if info is None or info.swarm.state != "inactive":  # its files would be replaced
+            raise HostError("restore the Swarm on", "the Docker Engine", "it is off, or in a Swarm")
+        with _failing_as("write the Swarm's state to", directory):
+            swarm_log.write(directory, store, f"{address}:{paths.SWARM_MANAGER_PORT}")
+        self._engine.begin(swarm_spec, address)
+
+    def managers_among(self, addresses: Collection[str], swarm_id: str) -> list[str]:
+        """Go by the certificate that a manager shows to anybody: it has the Swarm's id."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        context.set_alpn_protocols(["h2"])
+
+        def is_manager(connection: socket.socket) -> bool:
+            with context.wrap_socket(connection) as secured:
+                return swarm_id.encode() in (secured.getpeercert(binary_form=True) or b"")
+
+        return _those_that(is_manager, addresses, paths.SWARM_MANAGER_PORT)
+
+    def answering(self, addresses: Collection[str], port: int) -> list[str]:
+        return _those_that(lambda _connection: True, addresses, port)
+
+    def await_callers(self, address: str, callers: Collection[str], timeout_s: float) -> None:
+        awaited = set(callers)
+        end = time.monotonic() + timeout_s
+        place = (address, paths.SWARM_MANAGER_PORT)
+        with (
+            _failing_as("listen on", f"{address}:{paths.SWARM_MANAGER_PORT}"),
+            socket.create_server(place) as listener,
+            contextlib.suppress(TimeoutError),
+        ):
+            while awaited and (left_s := end - time.monotonic()) > 0:
+                listener.settimeout(left_s)
+                connection, (caller, _) = listener.accept()
+                connection.close()
+                awaited.discard(caller)
+
+    def run_owners(self, command: str, path: Path, timeout_s: float) -> None:
+        """What it prints goes to a file: a daemon that it starts would keep a pipe open."""
+        with _failing_as("run", "the command"), tempfile.TemporaryFile() as output:
+            process = subprocess.Popen(
+                ["/bin/sh", "-c", command, "sh", str(path)],
+                cwd=path if path.is_dir() else "/",
+                env={"HOME": os.path.expanduser("~"), **os.environ},  # a unit has none
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+            try:
+                code = process.wait(timeout_s)
+            except BaseException as error:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+                if isinstance(error, subprocess.TimeoutExpired):
+                    raise OSError(f"it has not ended in {timeout_s:.0f} s") from None
+                raise
+            if code:
+                output.seek(max(output.tell() - LAST_OUTPUT_BYTES, 0))
+                last_lines = output.read().decode("utf-8", "replace").strip().splitlines()[-1:]
+                raise OSError(": ".join([f"exit code {code}", *last_lines]))
+
+
+def is_whole_snapshot(snapshot: bytes) -> bool:
+    """Whether its files are as its SHA256SUMS says (consul snapshot/archive.go)."""
+    files = {}
+    try:
+        with tarfile.open(fileobj=io.BytesIO(snapshot), mode="r:gz") as archive:
+            for entry in archive:
+                source = archive.extractfile(entry)
+                files[entry.name] = source.read() if source else b""
+    except (tarfile.TarError, EOFError, OSError, zlib.error):
+        return False
+    sums = files.pop("SHA256SUMS", b"").decode("latin-1").splitlines()
+    actual = [f"{hashlib.sha256(content).hexdigest()}  {name}" for name, content in files.items()]
+    return "state.bin" in files and sorted(sums) == sorted(actual)
+
+
+def _those_that(
+    holds: Callable[[socket.socket], bool], addresses: Collection[str], port: int
+) -> list[str]:
+    """Connect to all addresses at once; return those that answer and for which it `holds`."""
+
+    def ask(address: str) -> bool:
+        try:
+            with socket.create_connection((address, port), CONNECT_S) as connection:
+                return holds(connection)
+        except OSError:
+            return False
+
+    with ThreadPoolExecutor(MOST_AT_ONCE) as pool:
+        answers = list(pool.map(ask, addresses))
+    return [address for address, answer in zip(addresses, answers, strict=True) if answer]

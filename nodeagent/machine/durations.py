@@ -1,0 +1,16 @@
+"""Durations, for people."""
+
+MINUTE_S = 60
+HOUR_S = 3600
+DAY_S = 86_400
+
+
+def span(duration_s: float) -> str:
+    """A duration in the largest unit that is not too coarse, rounded down: `47 h`, `2 d`."""
+    if duration_s >= 2 * DAY_S:
+        return f"{duration_s // DAY_S:.0f} d"
+    if duration_s >= HOUR_S:
+        return f"{duration_s // HOUR_S:.0f} h"
+    if duration_s >= MINUTE_S:
+        return f"{duration_s // MINUTE_S:.0f} min"
+    return f"{duration_s // 1:.0f} s"

@@ -1,0 +1,1 @@
+"""What the agent itself knows of backups; the work is done in `operations/backups/`."""

@@ -1,0 +1,1 @@
+"""Backups: their files, which of them stay, and who inherits after a restoration."""
