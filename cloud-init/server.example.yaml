@@ -94,6 +94,8 @@ write_files:
             has_snap = Path(config.get("root", "/"), DOCKER_SNAP).exists()
             if "engine" in config and not has_snap:  # the agent says what to do
                 get_engine(config["engine"])
+            if "nft" in config and shutil.which("apt-get") and not shutil.which("nft"):
+                apt_install(config["nft"])
             command = get_program(config, program)
             say("installing")
             sys.exit(install(command, config, program, digest.hexdigest()))

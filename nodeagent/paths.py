@@ -19,6 +19,7 @@ from pathlib import Path
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # ours: which disks STATE and the Engine's data are on
+PORTS = Path("/etc/nodeagent/ports")  # ours: the rules for published ports, see steps/ports.py
 
 # The machine
 
@@ -76,6 +77,7 @@ SYSTEM_ENGINE_UNIT = "nodeagent-engine.service"
 CONSUL_UNIT = "nodeagent-consul.service"
 GRUB_UNIT = "nodeagent-grub.service"
 GUARD_UNIT = "nodeagent-guard.service"
+PORTS_UNIT = "nodeagent-ports.service"  # the step `ports` writes it
 UPDATE_UNIT = "nodeagent-update.service"
 PICTURE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
@@ -109,6 +111,8 @@ ASIDE = STATE / "aside"  # what came with a copied disk or has become useless, i
 PAUSED = STATE / "paused"  # since when, by whom and why: see converge/pause.py
 KERNEL_REBOOT = STATE / "kernel-reboot"  # in which boot this node asked for its one reboot
 SWARM_MODE = STATE / "swarm-mode"  # classic or native: what this node became
+OWN_MTU = STATE / "own-mtu"  # that of the cluster address, where it has been below 1500
+CLUSTER_MTU = STATE / "cluster-mtu"  # the smallest of all nodes, where that is below 1500
 DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
 PICTURES = STATE / "pictures.json"  # of this node, for `diagnose` and `changes`: picture/album.py
@@ -175,6 +179,8 @@ CONSUL_RELOAD_PENDING = RUN / "consul-reload-pending"
 CONSUL_DROP_IN_UNREAD = RUN / "consul-drop-in-unread"  # by systemd, since it was changed
 CONSUL_RESTART_PENDING = RUN / "consul-restart-pending"
 CONSUL_IN_ENGINE = RUN / "consul-in-engine"  # until the next boot, whatever starts with that
+PORTS_UNREAD = RUN / "ports-unread"  # the files in PORTS, by their unit
+PORTS_UNITS_UNREAD = RUN / "ports-units-unread"  # that unit and its drop-in, by systemd
 RESOLVED_RESTART_PENDING = RUN / "resolved-restart-pending"
 
 # What is true for one boot: observations that one look cannot make
@@ -190,9 +196,12 @@ STRANDED_SEEN = RUN / "stranded-seen"  # after which start of it the containers 
 MANAGER_DOUBT = RUN / "swarm-manager-doubt"  # the Swarm's manager and Consul contradict each other
 CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer
 UNHEARD = RUN / "unheard"  # nodes that the Swarm wrongly lists as down, or under other names
+MTU_DOUBT = RUN / "mtu-doubt"  # the interface has another MTU than OWN_MTU says
 MISNAMED = RUN / "misnamed"  # the Swarm has another name for this node
 QUORUM_LOST = RUN / "quorum-lost"  # too few of the cluster's servers are alive
 CONSUL_ALONE = RUN / "consul-alone"  # Consul met nobody, though it asks a cloud's list of machines
+
+PORTS_TABLES = ("nodeagent", "nodeagent_held")  # of nftables; they follow from the spec
 
 # Sockets
 

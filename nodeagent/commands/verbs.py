@@ -60,8 +60,10 @@ VERBS = {
         "update_here", "update this machine in its turn; nodeagent-update.service runs it"
     ),
     "backup-here": Verb(
-        "backup", "take, copy and send the backups that are due; the agent runs it"
+        "backup_here", "take, copy and send the backups that are due; the agent runs it"
     ),
-    "restore-here": Verb("backup", "restore the cluster on this new server; the agent runs it"),
+    "restore-here": Verb(
+        "backup_here", "restore the cluster on this new server; the agent runs it"
+    ),
     "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
 }

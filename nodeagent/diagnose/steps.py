@@ -28,6 +28,7 @@ STEP_LAYERS = {
     "port": "engine",
     "engine": "engine",
     "guard": "engine",
+    "ports": "engine",
     "restart": "engine",
     "updates": "engine",
     "signing": "swarm",

@@ -84,6 +84,12 @@ class SwarmEngine(Protocol):
     def swarm_published(self) -> tuple[RunningContainer, ...]:
         """Return the services that the Swarm publishes on every node; managers only."""
 
+    def swarm_ingress(self) -> Mapping[str, str]:
+        """Return the driver's options of the Swarm's ingress network; none if it has none."""
+
+    def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
+        """Remove the ingress network, if there is one, and create it with these options."""
+
     def swarm_nodes(self) -> tuple[SwarmNode, ...]:
         """Return every node that the Swarm lists, down or not; managers only."""
 

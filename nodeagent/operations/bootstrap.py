@@ -38,6 +38,7 @@ from nodeagent.operations.userdata import StagedFile
 from nodeagent.spec import spec
 from nodeagent.spec.kinds import PRIVATE
 from nodeagent.spec.spec import NEW_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
+from nodeagent.steps import ports
 
 PATIENCE_S = 600.0  # for a machine to boot, and for a node to be ready
 LOGIN_S = 90.0  # for one that answers and refuses the login
@@ -118,6 +119,8 @@ class Bootstrap:
             file = order.directory / f"{role}.yaml"
             user_data[file] = self._user_data(order.servers[0], role)
         cluster_files.write(user_data, self.files)
+        node_yaml = userdata.files_of(user_data[file])[0].text
+        self.say(f"ports: {ports.sentence(spec.parse(node_yaml, str(file), Spec).ports)}")
         return list(user_data)
 
     def _at_once(self, do: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:

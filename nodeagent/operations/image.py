@@ -153,6 +153,8 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.PAUSED,
             paths.RESTORING,
             paths.DNS_ENVIRONMENT,
+            paths.OWN_MTU,
+            paths.CLUSTER_MTU,
             paths.METRICS,
             paths.CLOUD_INIT_SCRIPT,
         ),

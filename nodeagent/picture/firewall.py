@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 
+from nodeagent import paths
 from nodeagent.machine.probes import Probes
 from nodeagent.picture.machine import MOST_ITEMS
 from nodeagent.picture.picture import Item, Items, View
@@ -23,6 +24,7 @@ _OF_ENGINE = (
     r"-A POSTROUTING -s (?P<own>\S+) -d (?P=own) .*-j MASQUERADE$",
     r"-A PREROUTING -d \S+ ! -i (BRIDGE|lo) .*-j DROP$",
     r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
+    r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, and not for long: steps/backups/reunion.py
 )
 _OF_IPTABLES = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
 _LEGACY_TABLES = "/proc/net/ip_tables_names"
@@ -40,8 +42,8 @@ def iptables_programs(probes: Probes) -> list[str]:
 
 
 def is_of_nft(table: str) -> bool:
-    """Whether a table, as `FAMILY NAME`, is neither of iptables nor the Engine's."""
-    return not _OF_IPTABLES.match(table)
+    """Whether a table, as `FAMILY NAME`, is neither of iptables, nor the Engine's, nor ours."""
+    return not _OF_IPTABLES.match(table) and table.removeprefix("inet ") not in paths.PORTS_TABLES
 
 
 def iptables(view: View) -> Items:

@@ -146,3 +146,8 @@ def _without_shared(candidates: Interfaces) -> Interfaces:
 @functools.lru_cache(maxsize=256)  # asked many times a round, always for the same few
 def _ip(interface: Interface) -> IPv4Address:
     return IPv4Interface(interface.address).ip
+
+
+def interface_of(address: str, interfaces: Interfaces) -> str:
+    """Return the name of the interface that has an address; "" if none has."""
+    return next((entry.name for entry in interfaces if str(_ip(entry)) == address), "")

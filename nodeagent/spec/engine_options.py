@@ -11,6 +11,7 @@ named `log-opts max-size`: the owner may have set one of them and left the other
 from __future__ import annotations
 
 import contextlib
+import copy
 import hashlib
 import json
 import re
@@ -80,6 +81,7 @@ SHOWN = frozenset(
         "live-restore",
         "bip",
         "mtu",
+        "default-network-opts",
         "default-address-pools",
         "default-runtime",
         "bridge",
@@ -90,6 +92,10 @@ SHOWN = frozenset(
 
 MOST_QUOTED = 60  # characters of a name or a value, in a sentence
 _LOG_OPT = "log-opts "  # what the flat name of each of `log-opts` begins with
+# The MTU of the network below an overlay. It is an option by itself, too, wherever it stands.
+DRIVER_MTU = "com.docker.network.driver.mtu"
+_NETWORK_OPTS = "default-network-opts"
+OVERLAY_MTU = f"{_NETWORK_OPTS} overlay {DRIVER_MTU}"
 
 
 @dataclass(frozen=True)
@@ -272,6 +278,12 @@ def flat(options: Mapping[str, Any]) -> Options:
     log_opts = flattened.pop("log-opts", {})
     for name, value in log_opts.items():
         flattened[f"{_LOG_OPT}{name}"] = value
+    with contextlib.suppress(KeyError, TypeError, AttributeError):
+        drivers = copy.deepcopy(flattened[_NETWORK_OPTS])
+        flattened[OVERLAY_MTU] = drivers["overlay"].pop(DRIVER_MTU)
+        flattened[_NETWORK_OPTS] = {name: opts for name, opts in drivers.items() if opts}
+        if not flattened[_NETWORK_OPTS]:
+            del flattened[_NETWORK_OPTS]
     return flattened
 
 
@@ -293,6 +305,14 @@ def _unflat(flattened: Options, old_file: Options) -> Options:
     opts = log_opts(flattened)
     if opts or "log-opts" in old_file:
         options["log-opts"] = opts
+    if OVERLAY_MTU in options:
+        mtu = {DRIVER_MTU: options.pop(OVERLAY_MTU)}
+        with contextlib.suppress(TypeError, AttributeError):  # the Engine says what is wrong there
+            drivers = options.get(_NETWORK_OPTS) or {}
+            options[_NETWORK_OPTS] = {
+                **drivers,
+                "overlay": {**(drivers.get("overlay") or {}), **mtu},
+            }
 
     in_old_order = {}
     for key in old_file:
@@ -359,15 +379,16 @@ def merge(
     record: Record,
     flags: Flags,
     classic: Options,
+    mtu: int | None = None,
 ) -> Merged:
     """Merge three ways: what the spec asks, what daemon.json holds, what of that is ours.
 
     What the spec names must come true, or the contradiction is reported; so must the store and TLS
-    of a classic Swarm. What is left to us (log rotation, DNS servers) gives way to the owner's, in
-    the file or on the command line.
+    of a classic Swarm. What is left to us (log rotation, DNS servers, MTU) gives way to the
+    owner's, in the file or on the command line.
 
     `servers` are those that containers are to ask for names. `classic` is what the function of that
-    name returns; {} for a node in a native Swarm.
+    name returns; {} for a node in a native Swarm. `mtu` is for overlay networks, if they need one.
     """
     flat_file = flat(present)
     flat_spec = flat(asked.options or {})
@@ -375,6 +396,8 @@ def merge(
     if servers:
         dns = _dns_target(servers, flat_file, record)
         targets["dns"] = _Target(dns, is_required=False)
+    if mtu is not None:
+        targets[OVERLAY_MTU] = _Target(str(mtu), is_required=False)
     for key, value in classic.items():
         targets[key] = _Target(value, is_required=key in REQUIRED_IN_CLASSIC)
     for key, value in flat_spec.items():

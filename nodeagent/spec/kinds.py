@@ -42,10 +42,10 @@ class Kind:
         if "enum" in self.schema:
             return self._word_fault(value)
         schema_type = self.schema["type"]
-        if "integer" in schema_type:
-            return self._integer_fault(value)
         if schema_type == "object" or "array" in schema_type:
             return self.rule(value)
+        if "integer" in schema_type:
+            return self._integer_fault(value)
         return self._text_fault(value)
 
     def _word_fault(self, value: Any) -> str | None:
@@ -170,6 +170,28 @@ def _network_fault(text: str) -> str | None:
     return None
 
 
+def _any_network_fault(text: str) -> str | None:
+    """Judge a network of IPv4 or IPv6."""
+    if ":" not in text:
+        return _network_fault(text)
+    try:
+        ipaddress.IPv6Network(text)
+    except ValueError:
+        return "no such IPv6 network exists"
+    return None
+
+
+def _ports_fault(value: Any) -> str | None:
+    """Judge a list of ports, or a single one."""
+    for port in value if isinstance(value, list) else [value]:
+        if isinstance(port, bool) or not re.fullmatch(_PORT, str(port)):
+            return f"{shown(port)} is no port"
+        numbers = [int(number) for number in re.findall("[0-9]+", str(port))]
+        if numbers != sorted(set(numbers)) or numbers[-1] > 65535:
+            return f"{shown(port)} is not within 1-65535, the lower one first"
+    return None
+
+
 # Keys of daemon.json that `engine.options` cannot have, each with the reason.
 _NO_OPTIONS = {
     "log-driver": "use engine.log",
@@ -241,6 +263,25 @@ NETWORKS = Kind(
     _one_or_more(NETWORK),
     partial(_list_fault, NETWORK),
     normal=_as_list,
+)
+ANY_NETWORK = Kind(
+    "a network such as 192.0.2.0/24 or 2001:db8::/32, or an address",
+    {"type": "string", "pattern": r"^(?:[0-9A-Fa-f.:]+(/[0-9]+)?)$"},
+    rule=_any_network_fault,
+)
+ANY_NETWORKS = Kind(
+    "a list of networks such as 192.0.2.0/24 or 2001:db8::/32",
+    _one_or_more(ANY_NETWORK),
+    partial(_list_fault, ANY_NETWORK),
+    normal=_as_list,
+)
+_PORT = r"[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/tcp|/udp)?"
+_PORT_SCHEMA = {"type": ["integer", "string"], "pattern": f"^(?:{_PORT})$", "minimum": 1}
+PORTS = Kind(
+    "a list of ports such as 443, 53/udp or 8000-8100/tcp",
+    {**_PORT_SCHEMA, "type": ["array", "integer", "string"], "items": _PORT_SCHEMA},
+    _ports_fault,
+    normal=lambda value: [str(port) for port in (value if isinstance(value, list) else [value])],
 )
 CHECK = text(r"[a-z*][a-z0-9.*-]*", "the id of a check, or a pattern such as host.*")
 MUTE = Kind(

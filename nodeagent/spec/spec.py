@@ -174,6 +174,21 @@ class Dns:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Ports:
+    """Who reaches the ports that containers publish."""
+
+    public: tuple[str, ...] | None = _key(
+        kinds.PORTS,
+        "those that everybody reaches; all others answer only the cluster's machines and "
+        "`networks`; left out, everybody reaches all",
+        None,
+    )
+    networks: tuple[str, ...] = _key(
+        kinds.ANY_NETWORKS, "further networks whose machines reach all of them", ()
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
 class Diagnose:
     """What `nodeagent diagnose` is to say on this node."""
 
@@ -315,6 +330,7 @@ class Cluster:
         None,
     )
     dns: Dns = _key(Dns, "who outside the cluster can look up its names", Dns())
+    ports: Ports = _key(Ports, "who reaches the ports that containers publish", Ports())
     diagnose: Diagnose = _key(Diagnose, "what nodeagent diagnose says", Diagnose())
     reaper: Reaper = _key(Reaper, "when a machine is taken out of the cluster", Reaper())
     updates: Updates = _key(Updates, "what the cluster updates by itself, and when", Updates())
@@ -413,6 +429,9 @@ def _cross_check(spec: Any, complain: Complain) -> None:
         hint = "the Engine's port opens with mutual TLS or not at all: leave `security` out"
         complain("swarm.mode", "is classic, which needs security", hint)
     _check_agent(spec.agent, spec.join, complain)
+    if spec.ports.networks and spec.ports.public is None:
+        hint = "list the ports that everybody is to reach, or write `public: []` for none"
+        complain("ports", "needs ports.public", hint)
     if spec.updates != Updates() and spec.updates.window is None:
         hint = "give the hours in which nodes may be updated, such as 02:00-05:00, or never"
         complain("updates", "needs updates.window", hint)

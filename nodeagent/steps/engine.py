@@ -14,7 +14,7 @@ from nodeagent.machine import engine_program
 from nodeagent.spec import engine_limits, engine_options
 from nodeagent.spec.engine_options import Options, Record
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import engine_trial, units
+from nodeagent.steps import engine_trial, mtu, units
 from nodeagent.steps.engine_state import EngineState, observe
 
 # The oldest Engine this version is tested with; also the first that knows cgroup v2
@@ -50,6 +50,9 @@ def diff(spec: Spec, state: EngineState) -> Plan:
     too_old = _too_old(state)
     if too_old is not None:
         return too_old
+    new_mtu = mtu.follow_interface(state.mtus)
+    if new_mtu is not None:
+        return change(new_mtu)
     merged = _merge(spec, state, record)
     if isinstance(merged, Plan):
         return merged
@@ -105,7 +108,12 @@ def _merge(spec: Spec, state: EngineState, record: Record) -> Options | Plan:
         is_in_file = file_options.get("cluster-store") == engine_options.STORE_URL
         has_store = state.store_ready or is_in_file
         classic = engine_options.classic(state.address, has_store=has_store)
-    merged = engine_options.merge(spec.engine, state.dns, file_options, record, flags, classic)
+    has_option = engine_program.version_of(state.version) >= mtu.OPTION_SINCE
+    is_narrow = state.mtus.for_overlays < mtu.USUAL
+    overlay_mtu = state.mtus.for_overlays if has_option and is_narrow else None
+    merged = engine_options.merge(
+        spec.engine, state.dns, file_options, record, flags, classic, overlay_mtu
+    )
     if merged.conflict:
         return block(merged.conflict, fix=merged.fix)
     refusal, fix = engine_limits.refusal(

@@ -19,7 +19,7 @@ from nodeagent.spec import engine_options
 from nodeagent.spec.address import address_of
 from nodeagent.spec.engine_options import Options
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import dns, engine_store, mode
+from nodeagent.steps import dns, engine_store, mode, mtu
 from nodeagent.steps.mode import Mode
 
 # How long an Engine may take to start with new options before the old ones come back. One with a
@@ -105,6 +105,7 @@ class EngineState:
     store_missed: bool = False  # the Engine has started without its store
     ran: str = ""  # see engine_trial.run_record; "" before the Engine ran with a file of ours
     trouble: str = ""  # with asking it, although its unit is active
+    mtus: mtu.Mtus = mtu.Mtus()
     has_snap: bool = False  # Ubuntu's installer offers it, as an Engine with files of its own
 
     @property
@@ -181,7 +182,7 @@ def observe(spec: Spec, host: Host) -> EngineState:
     if state.unit.is_active:
         state = _with_answer(state, host)
     chosen_mode = mode.decide(spec, host, state.info)
-    state = replace(state, mode=chosen_mode)
+    state = replace(state, mode=chosen_mode, mtus=mtu.observe(spec, host))
     if state.mode.is_classic:
         state = replace(state, address=address_of(spec, host))
     if state.info is not None:

@@ -52,6 +52,11 @@ class Keys:
         return f"{self.prefix}worker/releases/"
 
     @property
+    def mtu(self) -> str:
+        """The smallest MTU of any node, where that is below 1500."""
+        return f"{self.prefix}worker/mtu"
+
+    @property
     def backups(self) -> str:
         """The prefix of the next two: see machine/backup_records.py."""
         return f"{self.prefix}worker/backups/"

@@ -48,6 +48,7 @@ from nodeagent.steps import (
     access,
     forgotten,
     mode,
+    mtu,
     places,
     swarm_nodes,
     swarm_record,
@@ -187,6 +188,7 @@ def diff(spec: Spec, state: MembersState | None) -> Plan:
     if state.min_quorum != spec.servers:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
+    changes += mtu.record_smallest(spec, state.registered, state.entries)
     changes += absence.notes(spec, state)
     changes += _deregister_replaced(state)
     changes += _remove_old_entries(state)

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, RestartUnit
+from nodeagent.converge.changes import Change, RestartUnit, WriteFile
 from nodeagent.converge.cluster_changes import (
     CLUSTER_LABEL,
     ChangeSwarmNode,
@@ -40,6 +40,7 @@ from nodeagent.machine.model import SwarmInfo, SwarmNode
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import kv_keys, places
 from nodeagent.steps.backups import reunion
+from nodeagent.steps.engine_state import Pending
 from nodeagent.steps.native_state import NativeState
 from nodeagent.steps.swarm_record import Keys, Record, record_text
 
@@ -147,6 +148,9 @@ def _initialise(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record
         initialised = record_text("initialised", state.node, swarm.cluster_id)
         reason = "record the Swarm's id"
         return change(UpdateRecord(keys.state, initialised, index, reason))
+    if state.new_ingress is not None:  # this Engine takes the new one down with the old (20.10.24)
+        restart = WriteFile(paths.RESTART_PENDING, Pending("restart", 0).dump(), 0o600)
+        return change(restart, state.new_ingress)
     return change(_publish(spec, state, swarm, record))
 
 
@@ -192,8 +196,9 @@ def _be_member(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record)
     is_removed = places.is_removed(state.standing, swarm.node_id)
     if is_removed and not swarm.is_manager:
         return change(LeaveSwarm("its managers have removed this node"))
-    if state.estrangement is not None:
-        return reunion.diff(state.estrangement)
+    if state.estrangement is not None:  # a Swarm from before this node had joined never answers it
+        question = places.ask(spec, state.node, state.standing, swarm.node_id)
+        return change(question) if question else reunion.diff(spec, state.estrangement)
     if swarm.state != "active":
         return _wait_for_managers(spec, state, swarm)
     if spec.is_server != swarm.is_manager:

@@ -26,7 +26,7 @@ from nodeagent.machine.model import (
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import kv_keys, places, swarm_nodes
+from nodeagent.steps import kv_keys, mtu, places, swarm_nodes
 from nodeagent.steps.backups import reunion
 from nodeagent.steps.swarm_record import Keys
 
@@ -49,6 +49,8 @@ class NativeState:
 
     # Only where this machine has another address than its Engine gave the Swarm:
     names: Mapping[str, str] = field(default_factory=dict)  # all nodes' names by their addresses
+    # Only while this server has a new Swarm to itself:
+    new_ingress: mtu.ReplaceIngress | None = None
     # Only where this Engine is no manager:
     standing: Entry = ABSENT  # the servers' answer whether the Swarm still lists this Engine
     estrangement: reunion.Estrangement | None = None  # from a Swarm that was restored
@@ -91,8 +93,10 @@ def observe(spec: Spec, host: Host, engine: EngineInfo | None) -> NativeState:
         pool=free_pool(interfaces),
         is_bare=_is_bare(host, swarm),
     )
-    if swarm is None:
+    if engine is None or swarm is None:
         return state
+    if state.is_bare and "initialised" in state.entry(Keys.of(spec).state).value:
+        state = replace(state, new_ingress=mtu.ingress_to_replace(host, engine.version))
     if state.has_moved:
         return _with_answering_managers(host, state)
     if swarm.node_id and not swarm.is_manager:

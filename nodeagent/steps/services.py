@@ -17,6 +17,7 @@ from nodeagent.converge.cluster_changes import Deregister, Register
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError
 from nodeagent.machine.model import (
+    ABSENT,
     ENGINE_SERVICE,
     MANAGER_SERVICE,
     NODE_SERVICE,
@@ -27,8 +28,9 @@ from nodeagent.machine.model import (
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import mode
+from nodeagent.steps import mode, mtu
 from nodeagent.steps.access import serial_and_token
+from nodeagent.steps.kv_keys import Keys
 
 VOUCHED = (NODE_SERVICE, ENGINE_SERVICE)  # whose checks the loop passes or fails
 TTL_S = 90  # the loop vouches every 30 s or so; one late round is no alarm, three are
@@ -45,6 +47,9 @@ class ServicesState:
     manager: ManagerInfo | None = None  # of a classic Swarm; None while it does not answer
     access: str = ""  # tells this node's token in Consul from others; "" without one
     release: str = ""  # the digest of nodeagent's file, where this server gives it to others
+    own_mtu: int = mtu.USUAL
+    recorded_mtu: str = ""  # the cluster's, in Consul and on this disk
+    noted_mtu: str | None = None
 
 
 def observe(spec: Spec, host: Host) -> ServicesState:
@@ -58,6 +63,7 @@ def observe(spec: Spec, host: Host) -> ServicesState:
     release = ""
     if spec.is_server and "nodeagent" in spec.updates.packages:
         release = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
+    mtu_key = Keys(spec.key_prefix).mtu
     return ServicesState(
         address=address,
         engine=engine,
@@ -66,6 +72,9 @@ def observe(spec: Spec, host: Host) -> ServicesState:
         manager=manager,
         access=access_digest(host.files),
         release=release,
+        own_mtu=mtu.of_node(host),
+        recorded_mtu=host.consul.get(mtu_key).get(mtu_key, ABSENT).value,
+        noted_mtu=host.files.read(paths.CLUSTER_MTU),
     )
 
 
@@ -88,13 +97,14 @@ def diff(spec: Spec, state: ServicesState) -> Plan:
     if state.is_classic and spec.is_server and state.manager is None:
         return wait("the Swarm manager to answer")
     services = services_of(
-        spec, state.address, state.engine, state.manager, state.access, state.release
+        spec, state.address, state.engine, state.manager, state.access, state.release, state.own_mtu
     )
     missing = [service for service in services if state.registered.get(service.id) != service]
     offered_ids = {service.id for service in services}
     stale = sorted(state.registered.keys() - offered_ids)
-    if missing or stale:
-        return change(*map(Register, missing), *map(Deregister, stale))
+    notes = [*mtu.note(state.recorded_mtu, state.noted_mtu)]
+    if missing or stale or notes:
+        return change(*map(Register, missing), *map(Deregister, stale), *notes)
     names = ", ".join(service.name for service in services)
     return done(f"registered: {names}")
 
@@ -106,6 +116,7 @@ def services_of(
     classic_manager: ManagerInfo | None = None,
     access: str = "",
     release: str = "",
+    own_mtu: int = mtu.USUAL,
 ) -> tuple[Service, ...]:
     """Return the services that this node offers, the Swarm manager first.
 
@@ -117,6 +128,7 @@ def services_of(
     by_token = {"access": access} if access else {}
     # For acting servers of release 0.1.0; later ones read where only servers can write.
     by_release = {"release": release} if release else {}
+    by_mtu = {"mtu": str(own_mtu)} if own_mtu < mtu.USUAL else {}
     node = Service(
         name=NODE_SERVICE,
         port=0,
@@ -127,6 +139,7 @@ def services_of(
             "swarm_node": node_id,
             **by_token,
             **by_release,
+            **by_mtu,
         },
         ttl_s=TTL_S,
     )

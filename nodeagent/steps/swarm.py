@@ -120,4 +120,6 @@ def _explain_difference(spec: Spec, chosen: Mode, agreed: str) -> Plan:
     )
 
 
-STEP = Step("swarm", requires=("engine", "access", "signing", "guard"), observe=observe, diff=diff)
+STEP = Step(
+    "swarm", requires=("engine", "access", "signing", "guard", "ports"), observe=observe, diff=diff
+)

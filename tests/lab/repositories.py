@@ -102,8 +102,9 @@ def _install_files(machine: Machine, files: Sequence[Path]) -> None:
     for file in files:
         shutil.copy(file, machine.root / "root")
     inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+    dpkg = ("dpkg", "--force-conflicts", "--install")  # Debian's cloud-init has one with firewalld
     names = [f"/root/{file.name}" for file in files]
-    host.run(*inside, "DEBIAN_FRONTEND=noninteractive", "dpkg", "--install", *names, timeout_s=240)
+    host.run(*inside, "DEBIAN_FRONTEND=noninteractive", *dpkg, *names, timeout_s=240)
 
 
 def no_engine(lab: Lab, directory: Path) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.network import DRIVER_MTU
+from nodeagent.spec.engine_options import DRIVER_MTU
 from tests.lab import cluster, faults, images
 from tests.lab.faults import Fault
 from tests.lab.faults import engine as engine_faults

@@ -33,13 +33,11 @@ from nodeagent.diagnose.facts.network import (
     Route,
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
+from nodeagent.spec.engine_options import DRIVER_MTU
 from nodeagent.steps import dns
 
 VXLAN_BYTES = 50  # what VXLAN adds to each packet of an overlay network
-# The option by which an overlay network is told the MTU of the network below it. From that the
-# Engine subtracts VXLAN_BYTES itself; it does not look at the interface.
-DRIVER_MTU = "com.docker.network.driver.mtu"
-DEFAULT_MTU_BELOW = 1500  # that the Engine assumes without the option
+DEFAULT_MTU_BELOW = 1500  # that the Engine assumes without DRIVER_MTU
 DOCKERS = (*BRIDGE_NAMES, "veth", "nodeagent")  # interfaces that Docker and nodeagent make
 
 Programs = tuple[str, ...]  # each by the beginning of its name

@@ -265,7 +265,7 @@ def _is_only_in_nft(nft_object: JsonObject) -> bool:
     family = row.get("family")
     if family == "ip":
         return row.get("table") not in IPTABLES_TABLES
-    return family == "inet"
+    return family == "inet" and row.get("table") not in paths.PORTS_TABLES
 
 
 def _nft_chain(nft_object: JsonObject) -> str:

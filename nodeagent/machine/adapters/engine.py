@@ -178,6 +178,18 @@ class DockerDaemon:
             contents = [client.get(kind) for kind in ("services", "secrets", "configs")]
             return not any(contents) and len(client.get("nodes")) == 1
 
+    def swarm_ingress(self) -> Mapping[str, str]:
+        with self._call("list the networks of") as client:
+            networks = [each for each in client.get("networks") if each["Ingress"]]
+            return (networks[0]["Options"] or {}) if networks else {}
+
+    def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
+        definition = {"Name": "ingress", "Driver": "overlay", "Ingress": True, "Options": options}
+        with self._call("create the network ingress anew on") as client:
+            with _unless_gone():
+                client.delete("networks/ingress")
+            client.post("networks/create", definition)  # refused until the old one has gone
+
     def swarm_nodes(self) -> tuple[SwarmNode, ...]:
         with self._call("list the nodes of the Swarm of") as client:
             return tuple(map(swarm_node, client.get("nodes")))

@@ -44,6 +44,7 @@ LOOKS = re.compile(
 # Each other command, and why it does no harm where its cause is still there, or when typed twice.
 HARMLESS: tuple[tuple[str, str], ...] = (
     (r"sudoedit |systemctl edit ", "an editor: what was read before stays in use"),
+    (r"nodeagent backup --now$", "stops nothing, and the last one of each day stays"),
     (r"cp -a --backup=numbered ", "keeps each copy"),
     (r"mv -nT \S+ \S+\.\d+$", "keeps it, under a name that is taken when typed again"),
     (r"(on each of them: rm|mv) \S+/node-token.json", "a worker asks for another one"),

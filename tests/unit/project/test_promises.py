@@ -77,6 +77,18 @@ SHOWN_BY = {
         "Bring one thing back": "backups::what_was_removed_is_brought_back",
         "Add files of your own": "backups::commands_that_fail_are_told_of_and_cost_no_backup",
     },
+    "network.md": {
+        "The network": "ports::all_are_open_without_it_and_two_with_it",
+        "Published ports": """
+            ports::all_are_open_without_it_and_two_with_it
+            ports::it_holds_without_the_agent
+            ports::it_holds_from_the_first_moment_of_a_boot
+            ports::it_is_taken_back_whole""",
+        "The size of packets": """
+            mtu::1450_and_then_a_node_with_1400
+            mtu::an_engine_without_the_option_gets_its_ingress_anew""",
+        "Clients' addresses": "mtu::with_encryption_and_through_ingress",
+    },
     "dns.md": {
         "DNS": """
             dns::names_resolve_everywhere

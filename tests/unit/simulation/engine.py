@@ -70,6 +70,7 @@ class FakeEngine:
         self.hidden_options: set[str] = set()  # those in force that `info` does not show
         self.logs: dict[str, LogSettings] = {}  # by container
         self.stranded_containers: dict[str, str] = {}  # those that could not start: the reason
+        self.ingress: Mapping[str, str] = {}  # that network's options
         self.swarm_id = ""
         self.advertised_address = ""  # under which the Swarm knows this node
         self.state = "inactive"  # what it says of a Swarm while it is in none
@@ -280,6 +281,12 @@ class FakeEngine:
             is_leader=name == leader,
             labels=dict(swarm.node_labels.get(name, {})),
         )
+
+    def swarm_ingress(self) -> Mapping[str, str]:
+        return self.ingress
+
+    def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
+        self.ingress = options
 
     def swarm_nodes(self) -> tuple[SwarmNode, ...]:
         swarm = self._require_manager()

@@ -31,7 +31,7 @@ A_JOIN = "a list of addresses, DNS names, or Consul cloud auto-join strings (pro
 AN_ENTRY = "an IPv4 address, a DNS name or provider=…"
 KEYS = (
     "cluster, servers, address, join, domain, datacenter, security, consul, swarm, engine, "
-    "kernel, services, dns, diagnose, reaper, updates, backups, restore, agent, role"
+    "kernel, services, dns, ports, diagnose, reaper, updates, backups, restore, agent, role"
 )
 
 
