@@ -80,6 +80,7 @@ GUARD_UNIT = "nodeagent-guard.service"
 PORTS_UNIT = "nodeagent-ports.service"  # the step `ports` writes it
 UPDATE_UNIT = "nodeagent-update.service"
 PICTURE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
+ROWS_UNIT = "nodeagent-rows.service"  # likewise
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
 REDIRECT_UNIT = "nodeagent-redirect.service"

@@ -69,6 +69,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_restore.py": 600,
     "lab/test_rolling.py": 300,
     "lab/test_rotation.py": 230,
+    "lab/test_rows.py": 220,
     "lab/test_secrets.py": 150,
     "lab/test_service_clients.py": 150,
     "lab/test_services.py": 290,

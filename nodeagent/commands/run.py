@@ -111,7 +111,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     openssl.leave_out()  # before anything imports it
     ahead.ask()
-    from nodeagent.agent import backups, daemon, pictures, sharing, timeline
+    from nodeagent.agent import backups, daemon, pictures, rows, sharing, timeline
     from nodeagent.discovery import edge
     from nodeagent.machine.adapters import steps_socket
     from nodeagent.spec import spec
@@ -148,6 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
             lambda _spec: files_for_others.settle(),
             registrar.follow,
             publisher.follow,
+            rows.Rows(host).follow,
             edge.Edge(host.files, partial(_dns_relay, host.files)).follow,
         )
         with contextlib.suppress(HostError):  # its disk is full: the commands look for themselves

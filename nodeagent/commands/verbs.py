@@ -66,4 +66,5 @@ VERBS = {
         "backup_here", "restore the cluster on this new server; the agent runs it"
     ),
     "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
+    "mend-rows": Verb("mend_rows", "put back rows that overlay networks lose; the agent runs it"),
 }

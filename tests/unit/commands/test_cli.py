@@ -40,6 +40,7 @@ VERBS = [
     *("install", "bootstrap", "bake", "seal", "verify-image", "secrets"),
     *("secrets new", "secrets rotate", "secrets forget", "user-data", "validate", "schema"),
     *("before-engine", "before-daemons", "update-here", "backup-here", "restore-here", "picture"),
+    "mend-rows",
 ]
 HEAVY = ("docker", "requests", "dns", "psutil", "cryptography", "nacl")
 Out = pytest.CaptureFixture[str]
