@@ -45,6 +45,7 @@ RISKS: tuple[tuple[Risk, re.Pattern[str]], ...] = (
         "restarts",
         re.compile(
             r"\b(restart|reboot)\b|systemctl stop|nodeagent apply|apt-get install|dpkg --co"
+            r"|service update --force"
         ),
     ),
 )

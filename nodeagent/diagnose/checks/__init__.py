@@ -22,6 +22,7 @@ from nodeagent.diagnose.checks import (
     peers,
     run,
     swarm,
+    task_names,
     units,
     use,
 )
@@ -38,6 +39,7 @@ from nodeagent.diagnose.facts import peers as peers_facts
 from nodeagent.diagnose.facts import run as run_facts
 from nodeagent.diagnose.facts import steps as steps_facts
 from nodeagent.diagnose.facts import swarm as swarm_facts
+from nodeagent.diagnose.facts import task_names as task_names_facts
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
@@ -56,6 +58,7 @@ SOURCES: tuple[Source[Any], ...] = (
     *engine_facts.SOURCES,
     *swarm_facts.SOURCES,
     *overlay_facts.SOURCES,
+    *task_names_facts.SOURCES,
     *before.SOURCES,
     *trials.SOURCES,
     *meant.SOURCES,
@@ -74,6 +77,7 @@ CHECKS: tuple[Check, ...] = (
     *containers.CHECKS,
     *engine.CHECKS,
     *swarm.CHECKS,
+    *task_names.CHECKS,
     *backups.CHECKS,
     *agent.CHECKS,
     *use.CHECKS,

@@ -64,6 +64,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"systemctl restart containerd", "its containers run on, and the Engine finds it again"),
     (r"systemctl restart (nodeagent|systemd-)", "it comes back as it was"),
     (r"systemctl stop nodeagent.service", "started again at the end"),
+    (r"docker service update --force ", "replaces tasks as the owner's own updates do"),
     (r"systemctl reboot", "a machine that does not come back was lost before"),
     (r"systemctl (disable|stop) ", "another's program, which is said: see the risk"),
     (r"docker -H \S+ (restart|start|unpause) ", "containers of nodeagent's own"),
