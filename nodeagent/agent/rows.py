@@ -60,6 +60,8 @@ class Rows:
         host = self.host
         if host.files.exists(paths.PAUSED) or not host.files.exists(paths.SWARM_MODE):
             return
+        if not self._is_needed and not loses_rows(host.engine_program.version()):
+            return  # which costs no process, as a question to systemd does
         engine_unit = host.systemd.unit(paths.ENGINE_UNIT)
         if not engine_unit.is_active:
             return

@@ -87,6 +87,11 @@ SHOWN_BY = {
         "The size of packets": """
             mtu::1450_and_then_a_node_with_1400
             mtu::an_engine_without_the_option_gets_its_ingress_anew""",
+        "Rows that the Engine loses": """
+            rows::a_process_runs_only_beside_an_engine_that_loses_rows
+            rows::rows_that_were_deleted_are_back_within_seconds
+            rows::a_node_fails_and_returns
+            rows::diagnose_names_the_command_that_brings_forgotten_names_back""",
         "Clients' addresses": "mtu::with_encryption_and_through_ingress",
     },
     "dns.md": {
