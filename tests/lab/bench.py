@@ -270,7 +270,7 @@ def measure_backups(machines: Sequence[Machine], options: Options) -> Iterator[T
         "A backup",
         "Of `nodeagent backup --now` on a server, while the other nodes copy the one before. Each "
         "service has a secret of 1,000 random bytes. Consul's and the Engine's part is not counted."
-        " Between two backups there is no process for them: see the agent at rest.",
+        " Between two backups there is no process for them.",
         "1 service",
     )
     quantities = ("time, s", "processor, s", "memory, MB", "file, KiB")
@@ -281,6 +281,11 @@ def measure_backups(machines: Sequence[Machine], options: Options) -> Iterator[T
             for quantity, value in zip(quantities, said.split(), strict=True):
                 table.add(quantity, column, float(value))
         yield table
+    time.sleep(load.SETTLE_S)  # no agent tells that it is at rest
+    between = load.at_rest(machines, options.rest_s)
+    for quantity in ("memory, MB", "processor, % of one"):
+        table.add(f"each agent between two: {quantity}", column, *between[quantity])
+    yield table
     server.sh("docker service rm $(docker service ls -q)", timeout_s=600)
     server.sh("docker secret rm $(docker secret ls -q)", timeout_s=600)
 
