@@ -39,6 +39,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_guard.py": 100,
     "lab/test_hung.py": 450,
     "lab/test_images.py": 150,
+    "lab/test_ingress.py": 900,
     "lab/test_install_ways.py": 300,
     "lab/test_join_by_name.py": 60,
     "lab/test_kills.py": 200,
@@ -46,7 +47,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_leave.py": 250,
     "lab/test_lost_consul.py": 60,
     "lab/test_members.py": 700,
-    "lab/test_mtu.py": 900,
+    "lab/test_mtu.py": 400,
     "lab/test_names_outside.py": 90,
     "lab/test_newer_versions.py": 240,
     "lab/test_not_protected.py": 60,
@@ -80,6 +81,8 @@ SECONDS: Mapping[str, int] = {
     "lab/test_updates_of_two.py": 300,
     "lab/test_upgrade.py": 400,
 }
+#: These keep both processors busy, and have a part to themselves.
+ALONE = ("lab/test_ingress.py",)
 PART_S = 1500
 #: What stays together, on one of the two streams: more of a file is divided.
 MOST_S = PART_S * 0.6
@@ -96,15 +99,16 @@ def slices(file: str) -> int:
 
 def parts() -> list[list[Slice]]:
     """All slices, the longest first, each put where there is the most time left."""
-    count = math.ceil(sum(SECONDS.values()) / PART_S)
+    shared = [file for file in SECONDS if file not in ALONE]
+    count = math.ceil(sum(SECONDS[file] for file in shared) / PART_S)
     found: list[list[Slice]] = [[] for _ in range(count)]
     taken_s = [0.0] * count
-    every = [(file, number, slices(file)) for file in SECONDS for number in range(slices(file))]
+    every = [(file, number, slices(file)) for file in shared for number in range(slices(file))]
     for each in sorted(every, key=lambda slice_: -SECONDS[slice_[0]] / slice_[2]):
         least = taken_s.index(min(taken_s))
         found[least].append(each)
         taken_s[least] += SECONDS[each[0]] / each[2]
-    return found
+    return [*found, *([(file, 0, 1)] for file in ALONE)]
 
 
 def part(number: int) -> list[Slice]:

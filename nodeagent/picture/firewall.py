@@ -24,7 +24,7 @@ _OF_ENGINE = (
     r"-A POSTROUTING -s (?P<own>\S+) -d (?P=own) .*-j MASQUERADE$",
     r"-A PREROUTING -d \S+ ! -i (BRIDGE|lo) .*-j DROP$",
     r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
-    r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, and not for long: steps/backups/reunion.py
+    r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, by steps/backups/reunion.py
 )
 _OF_IPTABLES = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
 _LEGACY_TABLES = "/proc/net/ip_tables_names"

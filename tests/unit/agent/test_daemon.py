@@ -256,7 +256,7 @@ def test_a_spec_turning_wrong_blocks_changes_nothing_and_ends_when_mended(
     agent.spec_path.write_text(SPEC_TEXT)
     agent.clock.on_wait = lambda: None
     assert agent.run(agent.cycles + 1).is_ready
-    assert "spec" not in agent.status()["steps"]
+    assert "'spec':" not in str(agent.status()["steps"])
 
 
 def break_later(agent: Rig, break_it: Callable[[Path], object]) -> None:

@@ -92,7 +92,7 @@ SHOWN_BY = {
             rows::rows_that_were_deleted_are_back_within_seconds
             rows::a_node_fails_and_returns
             rows::diagnose_names_the_command_that_brings_forgotten_names_back""",
-        "Clients' addresses": "mtu::with_encryption_and_through_ingress",
+        "Clients' addresses": "ingress::with_encryption_and_through_ingress",
     },
     "dns.md": {
         "DNS": """
