@@ -129,9 +129,12 @@ def is_blocked(facts: Facts) -> bool:
 def is_yet_to_come(facts: Facts, name: str) -> bool:
     """Whether the agent is at work, and has something to do before this step is done.
 
-    What the step is to write may then be missing or old, and that is nobody's fault.
+    What the step is to write may then be missing or old, and that is nobody's fault. Nor is it
+    known to be done where the time for the steps ran out before it was asked.
     """
-    return _is_at_work(facts) and find_step(facts, name).get("state") in _TO_COME
+    step = find_step(facts, name)
+    is_unasked = not step and any(each["state"] == "unknown" for each in all_steps(facts))
+    return _is_at_work(facts) and (is_unasked or step.get("state") in _TO_COME)
 
 
 def layers_to_come(facts: Facts) -> tuple[str, ...]:

@@ -537,6 +537,9 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
     assert outcome(to_come) == "converging"
     assert outcome(to_come, is_paused=True) == "fail"
     assert outcome({**to_come, "state": "done"}) == "fail"
+    # On a busy machine, the time for the steps has run out before this one was asked.
+    late = {"name": "", "state": "unknown", "sentence": "no answer", "fix": ""}
+    assert outcome({**to_come, "name": "identity", "state": "done"}, late) == "converging"
 
 
 def test_a_port_that_answers_again_is_not_blamed_by_an_old_look_of_consuls() -> None:
