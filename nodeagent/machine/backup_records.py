@@ -24,7 +24,8 @@ def from_json(cls: type[T], data: Any, **others: Any) -> T:
     `others` are the fields that are neither texts nor numbers.
     """
     values = dict(others)
-    for key in fields(cls):  # type: ignore[arg-type]
+    data_class: Any = cls  # mypy has no name for "any data class"
+    for key in fields(data_class):
         if key.name in data and key.name not in others:
             values[key.name] = _PLAIN_TYPES[str(key.type)](data[key.name])
     return cls(**values)

@@ -118,7 +118,7 @@ def _write(state: EngineState, record: Record, merged: Options) -> Plan:
     if _needs_no_restart(state, merged):
         changes.append(pend("reload", state))
     else:
-        changes.append(_restart_is_due())
+        changes.append(restart_is_due())
     text = engine_options.dump(merged)
     changes.append(WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
     changes.append(RemoveFile(paths.OPTIONS_CANDIDATE))
@@ -170,7 +170,7 @@ def _needs_no_restart(state: EngineState, merged: Options) -> bool:
 def way_back(state: EngineState, record: Record) -> Plan:
     """The Engine does not run with the file on trial: put the good one back, and remember."""
     if is_on_trial(state, record):
-        return change(_restart_is_due(), restore(record))
+        return change(restart_is_due(), restore(record))
     refused = Record(
         options=record.kept,
         good=record.good,
@@ -363,8 +363,8 @@ def pend(kind: str, state: EngineState) -> Change:
     return WriteFile(paths.RESTART_PENDING, pending.dump(), 0o600)
 
 
-def _restart_is_due() -> Change:
-    """As `pend`, before the file is written."""
+def restart_is_due() -> Change:
+    """As `pend`, before the change that needs it; the node restarts in its turn."""
     pending = Pending("restart", 0)
     return WriteFile(paths.RESTART_PENDING, pending.dump(), 0o600)
 

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, RestartUnit, WriteFile
+from nodeagent.converge.changes import Change, RestartUnit
 from nodeagent.converge.cluster_changes import (
     CLUSTER_LABEL,
     ChangeSwarmNode,
@@ -40,7 +40,7 @@ from nodeagent.machine.model import SwarmInfo, SwarmNode
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import kv_keys, places
 from nodeagent.steps.backups import reunion
-from nodeagent.steps.engine_state import Pending
+from nodeagent.steps.engine_trial import restart_is_due
 from nodeagent.steps.native_state import NativeState
 from nodeagent.steps.swarm_record import Keys, Record, record_text
 
@@ -149,8 +149,7 @@ def _initialise(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record
         reason = "record the Swarm's id"
         return change(UpdateRecord(keys.state, initialised, index, reason))
     if state.new_ingress is not None:  # this Engine takes the new one down with the old (20.10.24)
-        restart = WriteFile(paths.RESTART_PENDING, Pending("restart", 0).dump(), 0o600)
-        return change(restart, state.new_ingress)
+        return change(restart_is_due(), state.new_ingress)
     return change(_publish(spec, state, swarm, record))
 
 

@@ -42,7 +42,7 @@ with open("/run/answers", "w", 1) as answers:
             connection.send(b"?")
             assert connection.recv(1)
             print(time.time(), file=answers)
-        time.sleep(0.1)
+        time.sleep(0.1)  # it asks ten times a second
 """
 
 
@@ -75,7 +75,7 @@ class Pair:
 
     def longest_wait_s(self, since: float) -> float:
         """How long the client has been without an answer, until 8 s from now."""
-        time.sleep(8)
+        time.sleep(8)  # the time in which gaps between answers are measured
         answers = map(float, self.server.sh("cat /run/answers").split())
         times = [since, *(at for at in answers if at > since), time.time()]
         longest_s = max(after - before for before, after in itertools.pairwise(times))
@@ -91,7 +91,7 @@ class Pair:
             properties = [f"--property={each}" for each in MEND.properties]
             self.server.run("systemd-run", "--collect", "-u", MEND.unit, *properties, *MEND.command)
         wait_until(lambda: self.is_mending() or Waiting("it does not"), 90, f"{MEND.unit} to run")
-        time.sleep(3)
+        time.sleep(3)  # the process tells nobody of a first look that found nothing to mend
 
 
 def inspect(machine: Machine, service: str) -> Any:
@@ -119,7 +119,9 @@ def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         backups.wait_stack((server, worker), "worker1")
         db = endpoint(worker, "db")
         start_in(worker, "db", "echo", "python3", "-c", ECHO)
-        time.sleep(2)
+        pid = inspect(worker, "db")["State"]["Pid"]
+        listeners = f"nsenter -n -t {pid} ss -Hltn 'sport = :7'"
+        wait_until(lambda: worker.sh(listeners) or Waiting("nobody"), 30, "the echo to listen")
         start_in(server, "web", "client", "python3", "-c", CLIENT, db["IPAddress"])
         space = server.sh(f"ls /run/docker/netns/*-{db['NetworkID'][:8]}*")
         version = server.sh("docker version -f '{{.Server.Version}}'")

@@ -11,14 +11,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, RestartContainer, RestartUnit, RunBeside, WriteFile
+from nodeagent.converge.changes import Change, RestartContainer, RestartUnit, RunBeside
 from nodeagent.converge.plan import Plan, change, wait
 from nodeagent.machine.backup_records import Restored, Summary
 from nodeagent.machine.model import ABSENT, Entries, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.consul_config import CONTAINER
-from nodeagent.steps.engine_state import Pending
+from nodeagent.steps.engine_trial import restart_is_due
 from nodeagent.steps.kv_keys import Keys
 
 # The Engine tries its first managers' gossip once a minute (moby libnetwork/networkdb/cluster.go).
@@ -72,7 +72,7 @@ def diff(spec: Spec, state: Estrangement) -> Plan:
         return wait(f"the Engine to reach the restored Swarm at {state.manager}")
     changes: list[Change] = []
     if state.has_other_keys:  # the step `restart` does it, in this node's turn
-        changes.append(WriteFile(paths.RESTART_PENDING, Pending("restart", 0).dump(), 0o600))
+        changes.append(restart_is_due())
     # The new servers never had the lost nodes in their gossip, and so cannot take them out of it.
     reason = "it would miss the lost nodes for three days"
     restart: Change = RestartUnit(paths.CONSUL_UNIT, reason)

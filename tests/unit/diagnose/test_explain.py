@@ -26,7 +26,9 @@ from tests.unit.diagnose.test_diagnose import facts_of
 
 OTHER_PORT = new_rule("INPUT -p tcp -m tcp --dport 999 -j DROP")
 THIS_PORT = new_rule("INPUT -p tcp -m tcp --dport 8080 -j DROP")
-SOURCE = new_file("/etc/apt/sources.list.d/a.list", "deb http://deb.debian.org/debian sid main\n")
+SOURCE = new_file(
+    "/etc/apt/sources.list.d/a.list", "deb http://packages.example.net/debian sid main\n"
+)
 UPGRADE = Difference("package", "vim", Item("9.0"), Item("9.1"))
 READ_ONLY = Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 ro"))
 

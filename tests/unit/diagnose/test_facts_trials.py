@@ -17,7 +17,7 @@ from nodeagent.picture.picture import Item
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import make_spec
 
-HOST = "deb.debian.org"
+HOST = "packages.example.net"
 OF_CONSUL = "consul.service.consul"
 AGAIN = "Temporary failure in name resolution"
 NOW = 1.7e9

@@ -49,7 +49,7 @@ def new_rule(rule: str) -> Difference:
     return Difference("iptables", f"iptables -t filter -A {rule}", None, Item(more="1"))
 
 
-NO_NAMES = {"try.names": failed("deb.debian.org", "Temporary failure in name resolution")}
+NO_NAMES = {"try.names": failed("packages.example.net", "Temporary failure in name resolution")}
 OVER_TLS = new_file("/etc/systemd/resolved.conf.d/tls.conf", "[Resolve]\nDNSOverTLS=yes\n")
 CLOSED = {"try.ports": failed("port 8080 of container web", "connect to 10.0.0.1:8080: timeout")}
 PORT_53 = "Error starting userland proxy: listen udp4 0.0.0.0:53: bind: address already in use"
@@ -57,7 +57,12 @@ LOST_POLICY = {"state": "exited", "policy": "no", "ports": [], "had_policy": Tru
 NO_NODE = {"service": "db", "count": "0 of 1", "error": "no suitable node (1 node not available)"}
 
 CASES = (
-    Case("over-tls", "use.names", "deb.debian.org does not resolve", NO_NAMES | changed(OVER_TLS)),
+    Case(
+        "over-tls",
+        "use.names",
+        "packages.example.net does not resolve",
+        NO_NAMES | changed(OVER_TLS),
+    ),
     Case("gone", "use.disks", "/srv is not mounted", {"try.disks": failed("mount /srv", "none")}),
     Case("full", "use.disks", "/srv: No space", {"try.disks": failed("write to /srv", "No space")}),
     Case("default", "use.logs", "no new container starts", {"meant.logs": "fluentd: refused"}),
