@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 
 WAIT_S = 10
@@ -9,6 +10,25 @@ WAIT_S = 10
 
 def addresses(count: int) -> list[str]:
     return [f"127.0.{1 + number // 250}.{1 + number % 250}" for number in range(count)]
+
+
+def bind_both(address: str) -> tuple[socket.socket, socket.socket]:
+    """A socket for UDP and a listener for TCP, on one port.
+
+    A port that the kernel gives out for the one may be in use for the other.
+    """
+    while True:
+        connections = socket.create_server((address, 0))
+        datagrams = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            datagrams.bind(connections.getsockname())
+        except OSError as error:
+            datagrams.close()
+            connections.close()
+            if error.errno != errno.EADDRINUSE:
+                raise
+        else:
+            return datagrams, connections
 
 
 def connect(port: int, address: str, first: bytes = b"") -> socket.socket:

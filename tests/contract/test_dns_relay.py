@@ -19,7 +19,7 @@ import pytest
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dns_relay
 from nodeagent.machine.adapters.dns_relay import MOST_AT_ONCE, DnsRelay
-from tests.contract.clients import WAIT_S, addresses, connect, creep
+from tests.contract.clients import WAIT_S, addresses, bind_both, connect, creep
 
 HERE = "127.0.0.1"
 CLIENT = "127.0.0.2"
@@ -42,36 +42,35 @@ def heard() -> list[bytes]:
 @pytest.fixture
 def consul(heard: list[bytes]) -> Iterator[tuple[str, int]]:
     """Consul's place: by UDP and by TCP it answers each question in the same way."""
-    with socket.socket(type=socket.SOCK_DGRAM) as datagrams:
-        datagrams.bind((HERE, 0))
-        place = datagrams.getsockname()
-        with socket.create_server(place) as connections:
+    datagrams, connections = bind_both(HERE)
+    with datagrams, connections:
 
-            def by_udp() -> None:
-                with suppress(OSError):  # the test is over
-                    while True:
-                        question, client = datagrams.recvfrom(9999)
-                        heard.append(question)
-                        datagrams.sendto(answer_to(question), client)
+        def by_udp() -> None:
+            with suppress(OSError):  # the test is over
+                while True:
+                    question, client = datagrams.recvfrom(9999)
+                    heard.append(question)
+                    datagrams.sendto(answer_to(question), client)
 
-            def by_tcp() -> None:
-                with suppress(OSError):  # the test is over
-                    while True:
-                        connection, _ = connections.accept()
-                        with connection:
-                            question, _ = dns.query.receive_tcp(connection)
-                            heard.append(question.to_wire())
-                            dns.query.send_tcp(connection, answer_to(question.to_wire()))
+        def by_tcp() -> None:
+            with suppress(OSError):  # the test is over
+                while True:
+                    connection, _ = connections.accept()
+                    with connection:
+                        question, _ = dns.query.receive_tcp(connection)
+                        heard.append(question.to_wire())
+                        dns.query.send_tcp(connection, answer_to(question.to_wire()))
 
-            for serve in (by_udp, by_tcp):
-                threading.Thread(target=serve, daemon=True).start()
-            yield place
+        for serve in (by_udp, by_tcp):
+            threading.Thread(target=serve, daemon=True).start()
+        yield datagrams.getsockname()
 
 
 @pytest.fixture
 def port() -> int:
-    with socket.create_server((HERE, 0)) as free:
-        return int(free.getsockname()[1])
+    datagrams, connections = bind_both(HERE)
+    with datagrams, connections:
+        return int(connections.getsockname()[1])
 
 
 def ask(
