@@ -46,8 +46,7 @@ class FakeFiles:
             return False
         if path in self.directories:
             return True
-        prefix = f"{path}/"
-        return any(str(known).startswith(prefix) for known in self._all_paths())
+        return f"\0{path}/" in "\0".join(["", *map(str, self._all_paths())])
 
     def _refuse_directory(self, operation: str, path: Path) -> None:
         """Raise HostError if the path is a directory."""
@@ -128,8 +127,9 @@ class FakeFiles:
         self.directories = {kept for kept in self.directories if not _is_within(kept, path)}
 
     def names(self, directory: Path) -> tuple[str, ...]:
-        inside = [path for path in self._all_paths() if directory in path.parents]
-        return tuple(sorted({path.relative_to(directory).parts[0] for path in inside}))
+        prefix = f"{directory}/".replace("//", "/")
+        inside = [path for path in map(str, self._all_paths()) if path.startswith(prefix)]
+        return tuple(sorted({path.removeprefix(prefix).partition("/")[0] for path in inside}))
 
     def free_bytes(self, path: Path) -> int:
         return self.free_space_bytes
