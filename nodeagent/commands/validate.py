@@ -93,7 +93,7 @@ def try_files(cluster: Cluster, file_name: str) -> None:
 
 def run_schema(_arguments: argparse.Namespace) -> int:
     """Print the schema, with which editors check and complete a node.yaml."""
-    from nodeagent.spec import spec
+    from nodeagent.spec import schema
 
-    print(json.dumps(spec.json_schema(), indent=2))
+    print(json.dumps(schema.json_schema(), indent=2))
     return Exit.OK

@@ -223,6 +223,29 @@ def _options_fault(value: Any) -> str | None:
     return engine_keys.fault(value)
 
 
+_NODE_LABEL = r"(?!nodeagent\.)[A-Za-z_][A-Za-z0-9_.-]{0,62}"
+_NODE_LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
+MOST_LABELS = 32
+
+
+def labels_fault(value: Any) -> str | None:
+    """Judge a node's labels."""
+    if not isinstance(value, dict):
+        return ""
+    if len(value) > MOST_LABELS:
+        return f"these are {len(value)}"
+    for name, text in value.items():
+        if not isinstance(name, str) or not re.fullmatch(_NODE_LABEL, name):
+            return f"{shown(name)} is no name for a label"
+        if isinstance(text, (bool, int, float)):
+            return f"put the value of {name} in quotes"
+        if not isinstance(text, str) or not re.fullmatch(_NODE_LABEL_VALUE, text):
+            return f"{shown(text)} is no value for {name}"
+        if text.startswith("metadata:") and text != REGION:
+            return f"did you mean {REGION}?"
+    return None
+
+
 # The kinds, as spec.py uses them
 
 _IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
@@ -291,6 +314,24 @@ MUTE = Kind(
     normal=_as_list,
 )
 OPTIONS = Kind("a mapping of daemon.json's keys to values", {"type": "object"}, _options_fault)
+LABELS = Kind(
+    f"a mapping of up to {MOST_LABELS} names to words, such as disk: ssd, or to {REGION}",
+    {
+        "type": "object",
+        "maxProperties": MOST_LABELS,
+        "propertyNames": {"pattern": f"^{_NODE_LABEL}$"},
+        "additionalProperties": {"type": "string", "pattern": f"^{_NODE_LABEL_VALUE}$"},
+    },
+    labels_fault,
+)
+ALLOWED_LABEL = text(rf"{_NODE_LABEL}(={_NODE_LABEL_VALUE})?", "a label's name, or NAME=VALUE")
+ALLOWED_LABELS = Kind(
+    "a list such as [zone, disk=ssd]",
+    _one_or_more(ALLOWED_LABEL),
+    partial(_list_fault, ALLOWED_LABEL),
+    normal=_as_list,
+)
+SHARE = text(r"[1-9][0-9]?%|never", "a share such as 20%; or never")
 BOOLEAN = Kind("true or false", {"enum": [True, False]}, hint="one of the two, without quotes")
 # For a value that stands where a section of keys is expected: none is right.
 SECTION = Kind("a mapping of keys to values", {"enum": []})

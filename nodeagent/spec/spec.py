@@ -1,6 +1,6 @@
 """The spec: what one node is to be (`node.yaml`), or what all nodes share (a cluster file).
 
-The dataclasses below are the one table of its keys. `reader.py` reads YAML by it, `json_schema` and
+The dataclasses below are the one table of its keys. `reader.py` reads YAML by it, schema.py and
 docs/spec.md are made from it, and the rest of the program uses its instances. To add a key, add a
 field: its kind (`kinds.py`) says which values are allowed, its text is what users read about it,
 and its default must mean what nodes without the key do now. Then run `make schema reference`.
@@ -26,7 +26,7 @@ from nodeagent.errors import SpecError
 from nodeagent.machine.adapters import input_file
 from nodeagent.machine.consul_api import majority
 from nodeagent.spec import document, kinds
-from nodeagent.spec.reader import KeyField, Reader
+from nodeagent.spec.reader import Reader
 
 Role = Literal["server", "worker"]
 T = TypeVar("T")
@@ -218,6 +218,23 @@ class Reaper:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Disk:
+    """The disk on which the Engine keeps its images."""
+
+    keep_free: str = _key(
+        kinds.SHARE,
+        "images that services have used and need no more are removed when less than this is free; "
+        "never: they stay",
+        "20%",
+    )
+
+    @property
+    def free_share(self) -> float:
+        """Return `keep_free` as a fraction; 0 for never."""
+        return 0.0 if self.keep_free == "never" else int(self.keep_free[:-1]) / 100
+
+
+@dataclass(frozen=True, kw_only=True)
 class Updates:
     """What the cluster updates by itself, one node at a time; nothing without a window."""
 
@@ -331,6 +348,23 @@ class Cluster:
     )
     dns: Dns = _key(Dns, "who outside the cluster can look up its names", Dns())
     ports: Ports = _key(Ports, "who reaches the ports that containers publish", Ports())
+    machine: Literal["permanent", "disposable"] = _key(
+        kinds.one_of("permanent", "disposable"),
+        "what a worker is; permanent: it comes back; disposable: one of a group that comes and "
+        "goes, whose place is given up when it is gone. Servers are permanent",
+        "permanent",
+    )
+    labels: Mapping[str, str] | None = _key(kinds.LABELS, "this node's labels in the Swarm", None)
+    worker_labels: tuple[str, ...] = _key(
+        kinds.ALLOWED_LABELS,
+        "on servers: the labels that workers may give themselves; a cluster file without it "
+        "means its `labels`",
+        (),
+    )
+    balance: bool = _key(
+        kinds.BOOLEAN, "on servers: spread the tasks of services again over nodes that came", False
+    )
+    disk: Disk = _key(Disk, "room on the Engine's disk", Disk())
     diagnose: Diagnose = _key(Diagnose, "what nodeagent diagnose says", Diagnose())
     reaper: Reaper = _key(Reaper, "when a machine is taken out of the cluster", Reaper())
     updates: Updates = _key(Updates, "what the cluster updates by itself, and when", Updates())
@@ -366,6 +400,10 @@ class Spec(Cluster):
     def is_server(self) -> bool:
         return self.role == "server"
 
+    @property
+    def is_disposable(self) -> bool:
+        return self.machine == "disposable" and not self.is_server
+
 
 def load(path: Path, as_: type[T]) -> T:
     """Read a `Spec` or `Cluster` from a YAML file; `-` is standard input.
@@ -396,6 +434,8 @@ def parse(text: str, file: str, as_: type[T]) -> T:
         raise SpecError(tuple(reader.problems))
     if as_ is Cluster and "consul.image" not in reader.lines:
         result = _with_new_image(result)
+    if as_ is Cluster and "worker_labels" not in reader.lines:
+        result = _with_worker_labels(result)
     return typing.cast(T, result)
 
 
@@ -408,6 +448,14 @@ def _with_new_image(cluster: Cluster) -> Cluster:
         return cluster
     consul = dataclasses.replace(cluster.consul, image=NEW_IMAGE)
     return dataclasses.replace(cluster, consul=consul)
+
+
+def _with_worker_labels(cluster: Cluster) -> Cluster:
+    """Return a cluster whose servers let workers have the labels that its file gives to all."""
+    allowed = []
+    for name, value in (cluster.labels or {}).items():
+        allowed.append(name if value == kinds.REGION else f"{name}={value}")
+    return dataclasses.replace(cluster, worker_labels=tuple(allowed))
 
 
 Complain = Callable[[str, str, str], None]  # about a key: its path, the message, a hint
@@ -483,54 +531,10 @@ def dump(spec: Any) -> dict[str, Any]:
         if dataclasses.is_dataclass(value):
             data[field.name] = dump(value)
         else:
-            data[field.name] = _plain(value)
+            data[field.name] = plain(value)
     return data
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
     """Return a tuple as a list, which is what YAML and JSON have."""
     return list(value) if isinstance(value, tuple) else value
-
-
-def json_schema() -> dict[str, Any]:
-    """Return the JSON Schema (2020-12) of `node.yaml`, for editors and other tools.
-
-    It is made from the table that `parse` reads by. What more than one key decides is not in it.
-    """
-    return {
-        "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "title": "nodeagent node.yaml",
-        **_schema_of(Spec),
-    }
-
-
-def _schema_of(section: type) -> dict[str, Any]:
-    """Return the schema of a section's keys."""
-    properties = {}
-    required = []
-    for field in dataclasses.fields(section):
-        properties[field.name] = _schema_of_key(field)
-        if field.default is dataclasses.MISSING:
-            required.append(field.name)
-    schema: dict[str, Any] = {
-        "type": "object",
-        "additionalProperties": False,
-        "properties": properties,
-    }
-    if required:
-        schema["required"] = required
-    return schema
-
-
-def _schema_of_key(field: KeyField) -> dict[str, Any]:
-    """Return the schema of one key's value."""
-    kind = field.metadata["kind"]
-    schema: dict[str, Any] = {"description": field.metadata["doc"]}
-    if not isinstance(kind, kinds.Kind):
-        return {**schema, **_schema_of(kind), "type": ["object", "null"]}
-    if field.default is None:
-        return {**schema, "anyOf": [kind.schema, {"type": "null"}]}
-    schema |= kind.schema
-    if field.default is not dataclasses.MISSING:
-        schema["default"] = _plain(field.default)
-    return schema

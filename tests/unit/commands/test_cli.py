@@ -840,8 +840,8 @@ def test_python_dash_m(spec: Path) -> None:
 def test_a_bug_shows_its_traceback_and_is_1() -> None:
     script = (
         "from nodeagent import cli\n"
-        "from nodeagent.spec import spec\n"
-        "spec.json_schema = lambda: 1 / 0\n"
+        "from nodeagent.spec import schema\n"
+        "schema.json_schema = lambda: 1 / 0\n"
         "raise SystemExit(cli.main(['schema']))"
     )
     result = command("-c", script)
@@ -867,9 +867,9 @@ def test_the_journal_is_told_priorities(
 
 
 def call_within_schema(monkeypatch: pytest.MonkeyPatch, act: Callable[[], dict[str, Any]]) -> None:
-    from nodeagent.spec import spec
+    from nodeagent.spec import schema
 
-    monkeypatch.setattr(spec, "json_schema", act)
+    monkeypatch.setattr(schema, "json_schema", act)
 
 
 BROKEN = {"outcome": "fail", "check": "host.disk.space", "sentence": "/ is full"}

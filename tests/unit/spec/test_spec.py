@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from nodeagent.errors import Exit, SpecError
-from nodeagent.spec import spec
+from nodeagent.spec import schema, spec
 from nodeagent.spec.spec import Agent, Cluster, Consul, Engine, Log, Spec, Swarm
 
 PROJECT = Path(__file__).parents[3]
@@ -31,7 +31,8 @@ A_JOIN = "a list of addresses, DNS names, or Consul cloud auto-join strings (pro
 AN_ENTRY = "an IPv4 address, a DNS name or provider=…"
 KEYS = (
     "cluster, servers, address, join, domain, datacenter, security, consul, swarm, engine, "
-    "kernel, services, dns, ports, diagnose, reaper, updates, backups, restore, agent, role"
+    "kernel, services, dns, ports, machine, labels, worker_labels, balance, disk, diagnose, "
+    "reaper, updates, backups, restore, agent, role"
 )
 
 
@@ -648,8 +649,10 @@ ONLY_OURS = [
 
 def schema_takes(text: str) -> bool:
     jsonschema: Any = importlib.import_module("jsonschema")
-    jsonschema.Draft202012Validator.check_schema(spec.json_schema())
-    return bool(jsonschema.Draft202012Validator(spec.json_schema()).is_valid(yaml.safe_load(text)))
+    jsonschema.Draft202012Validator.check_schema(schema.json_schema())
+    return bool(
+        jsonschema.Draft202012Validator(schema.json_schema()).is_valid(yaml.safe_load(text))
+    )
 
 
 def parser_takes(text: str) -> bool:
@@ -675,7 +678,7 @@ def test_where_the_schema_is_milder_is_known() -> None:
 
 def test_the_committed_schema_is_current() -> None:
     committed = json.loads((PROJECT / "docs/node.schema.json").read_text("utf-8"))
-    assert committed == spec.json_schema(), "run `make schema`"
+    assert committed == schema.json_schema(), "run `make schema`"
 
 
 @pytest.mark.parametrize(
