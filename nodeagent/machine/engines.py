@@ -21,11 +21,13 @@ from nodeagent.machine.model import (
     Container,
     ContainerState,
     EngineInfo,
+    JsonObject,
     LogSettings,
     ManagerInfo,
     SwarmNode,
     Word,
 )
+from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 
 class EngineProgram(Protocol):
@@ -69,6 +71,9 @@ class SwarmEngine(Protocol):
         Each has the Engine's own error for a value.
         """
 
+    def has_tasks(self) -> bool:
+        """Whether a container of any service of the Swarm runs here."""
+
     def swarm_tokens(self) -> tuple[str, str]:
         """Return the join tokens for workers and for managers; managers only."""
 
@@ -98,6 +103,21 @@ class SwarmEngine(Protocol):
 
     def swarm_lacking(self) -> int:
         """Return how many tasks the Swarm's services lack, all together; managers only."""
+
+    def swarm_services(self, label: str = "") -> tuple[SwarmService, ...]:
+        """Return all services, or those that have a label of this name; managers only."""
+
+    def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
+        """Return the tasks of all services, with the last ones that have ended; managers only."""
+
+    def swarm_update(self, service: SwarmService, spec: JsonObject) -> None:
+        """Give a service another spec, unless it has changed or gone meanwhile; managers only."""
+
+    def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
+        """Give a node this availability and these labels alone; managers only.
+
+        Nothing happens if it has other ones by now than `node` says.
+        """
 
     def swarm_change(
         self,

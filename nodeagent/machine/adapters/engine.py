@@ -39,6 +39,7 @@ from nodeagent.machine.model import (
     options_shown,
     short_name,
 )
+from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 TIMEOUT_S = 10
 
@@ -157,6 +158,11 @@ class DockerDaemon:
                         stranded[name] = error
         return stranded
 
+    def has_tasks(self) -> bool:
+        filters = json.dumps({"label": ["com.docker.swarm.task.id"]})
+        with self._call("list the containers of") as client:
+            return bool(client.get("containers/json", filters=filters))
+
     def swarm_tokens(self) -> tuple[str, str]:
         with self._call("read the join tokens of") as client:
             tokens = client.get("swarm")["JoinTokens"]
@@ -214,6 +220,32 @@ class DockerDaemon:
                 missing = status.get("DesiredTasks", 0) - status.get("RunningTasks", 0)
                 lacking += max(missing, 0)
             return lacking
+
+    def swarm_services(self, label: str = "") -> tuple[SwarmService, ...]:
+        filters = json.dumps({"label": [label]} if label else {})
+        with self._call("list the services of the Swarm of") as client:
+            entries = client.get(_whole(client, "services"), filters=filters)
+            return tuple(map(SwarmService.of, entries))
+
+    def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
+        with self._call("list the tasks of the Swarm of") as client:
+            return tuple(map(SwarmTask.of, client.get(_whole(client, "tasks"))))
+
+    def swarm_update(self, service: SwarmService, spec: JsonObject) -> None:
+        """The registry's account stays that of the present spec."""
+        operation = f"update the service {service.name} on"
+        with self._call(operation) as client, _unless_gone(), _unless_changed():
+            path = _whole(client, f"services/{service.id}/update")
+            client.post(path, spec, version=service.version)
+
+    def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
+        operation = "change a node of the Swarm of"
+        with self._call(operation) as client, _unless_gone(), _unless_changed():
+            entry = client.get(f"nodes/{node.id}")
+            present = swarm_node(entry)
+            if (present.availability, present.labels) == (node.availability, node.labels):
+                spec = {**entry["Spec"], "Availability": availability, "Labels": dict(labels)}
+                client.post(f"nodes/{node.id}/update", spec, version=entry["Version"]["Index"])
 
     def swarm_change(
         self,
@@ -481,6 +513,22 @@ def _unless_gone() -> Iterator[None]:
     except EngineRefusedError as error:
         if not _is_not_found(error):
             raise
+
+
+@contextlib.contextmanager
+def _unless_changed() -> Iterator[None]:
+    """Somebody else may have changed what is updated: the next round looks again."""
+    try:
+        yield
+    except EngineRefusedError as error:
+        if "update out of sequence" not in str(error):
+            raise
+
+
+def _whole(client: EngineClient, path: str) -> str:
+    """Return the path in the daemon's own API: an older one leaves out the fields it lacks."""
+    client.ping()
+    return f"/v{client.own_api}/{path}"
 
 
 def swarm_address(address: str) -> JsonObject:

@@ -35,6 +35,7 @@ class EngineClient:
     def __init__(self, socket: Path, timeout_s: float | None) -> None:
         self.timeout_s = timeout_s
         self.api = ""  # the version that both sides know; "" before the first ping
+        self.own_api = ""  # the daemon's newest: only that has every field of its objects
         self._socket = socket
 
     def ping(self) -> None:
@@ -44,6 +45,7 @@ class EngineClient:
             answer.read()
         if not version:
             raise ValueError("what answers is no Docker Engine")
+        self.own_api = version
         self.api = min(version, NEWEST_API, key=numbers)
 
     def get(self, path: str, **parameters: object) -> Any:

@@ -13,7 +13,8 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine import engine_program
 from nodeagent.machine.containers import RunningContainer
-from nodeagent.machine.model import EngineInfo, LogSettings, SwarmInfo, SwarmNode, Word
+from nodeagent.machine.model import EngineInfo, JsonObject, LogSettings, SwarmInfo, SwarmNode, Word
+from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 from nodeagent.spec import engine_options
 from nodeagent.steps import mode
 from tests.unit.simulation.certificates import trust_each_other
@@ -251,6 +252,7 @@ class FakeEngine:
             swarm.managers.discard(name)
             swarm.workers.discard(name)
         swarm.drained.discard(name)
+        swarm.paused.discard(name)
         swarm.node_labels.pop(name, None)
 
     # What a manager is asked about the Swarm's nodes, and does to them.
@@ -275,7 +277,7 @@ class FakeEngine:
             name=swarm.mistaken.get(name) or engine.own_name or name,
             role="manager" if is_manager else "worker",
             state="ready" if is_up and name not in swarm.unheard else "down",
-            availability="drain" if name in swarm.drained else "active",
+            availability=swarm.availability(name),
             address=engine.advertised_address,
             is_reachable=is_manager and is_up,
             is_leader=name == leader,
@@ -307,7 +309,8 @@ class FakeEngine:
     def swarm_tasks(self, node_id: str) -> int:
         swarm = self._require_manager()
         names = [node.name for node in self.swarm_nodes() if node.id == node_id]
-        return sum(swarm.tasks.get(name, 0) for name in names)
+        counted = sum(swarm.tasks.get(name, 0) for name in names)
+        return counted + len(swarm.orchestrator.on_node(node_id))
 
     def swarm_change(
         self,
@@ -336,12 +339,45 @@ class FakeEngine:
             self._change_role(swarm, node.name, role)
         if labels:
             swarm.node_labels[node.name] = {**labels, **node.labels}
+        if availability:
+            self._set_availability(swarm, node.name, availability)
+
+    def _set_availability(self, swarm: Swarm, name: str, availability: str) -> None:
+        swarm.drained.discard(name)
+        swarm.paused.discard(name)
+        if availability == "pause":
+            swarm.paused.add(name)
         if availability == "drain":
-            swarm.drained.add(node.name)
+            swarm.drained.add(name)
             if not swarm.is_slow:
-                swarm.tasks.pop(node.name, None)
-        elif availability:
-            swarm.drained.discard(node.name)
+                swarm.tasks.pop(name, None)
+
+    def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
+        swarm = self._require_manager()
+        now = self._node_with_id(node.id)
+        if now is None or (now.availability, now.labels) != (node.availability, node.labels):
+            return
+        if now in swarm.departed:
+            position = swarm.departed.index(now)
+            swarm.departed[position] = replace(now, availability=availability, labels=labels)
+            return
+        swarm.node_labels[now.name] = dict(labels)
+        self._set_availability(swarm, now.name, availability)
+
+    def swarm_services(self, label: str = "") -> tuple[SwarmService, ...]:
+        services = self._require_manager().orchestrator.services.values()
+        return tuple(each for each in services if not label or label in each.spec["Labels"])
+
+    def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
+        return tuple(self._require_manager().orchestrator.tasks)
+
+    def swarm_update(self, service: SwarmService, spec: JsonObject) -> None:
+        self._require_manager().orchestrator.update(service, spec, self.swarm_nodes())
+
+    def has_tasks(self) -> bool:
+        self._require_running()
+        swarm = self.world.swarms.get(self.swarm_id)
+        return swarm is not None and bool(swarm.orchestrator.on_node(self.node_id))
 
     def _change_role(self, swarm: Swarm, name: str, role: str) -> None:
         swarm.managers.discard(name)

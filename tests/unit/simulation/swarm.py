@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from nodeagent.machine.containers import RunningContainer
 from nodeagent.machine.model import SwarmNode
+from tests.unit.simulation.orchestrator import Orchestrator
 
 
 @dataclass
@@ -23,12 +24,19 @@ class Swarm:
     departed: list[SwarmNode] = field(default_factory=list)  # listed as down until removed
     outside_raft: set[str] = field(default_factory=set)  # ids of managers lost to a forced new raft
     drained: set[str] = field(default_factory=set)
+    paused: set[str] = field(default_factory=set)
+    orchestrator: Orchestrator = field(default_factory=Orchestrator)  # services and their tasks
     node_labels: dict[str, dict[str, str]] = field(default_factory=dict)  # by the node's name
     lacking: int = 0  # tasks that its services are to have and do not
     is_slow: bool = False  # a drained node's tasks are still there
     unheard: set[str] = field(default_factory=set)  # listed as down, until they connect again
     mistaken: dict[str, str] = field(default_factory=dict)  # managers' wrong names, just as long
     tasks: dict[str, int] = field(default_factory=dict)  # how many run, by the node's name
+
+    def availability(self, name: str) -> str:
+        if name in self.drained:
+            return "drain"
+        return "pause" if name in self.paused else "active"
 
     @property
     def nodes(self) -> int:
