@@ -35,6 +35,8 @@ STEP_LAYERS = {
     "swarm": "swarm",
     "services": "swarm",
     "members": "swarm",
+    "labels": "swarm",
+    "drain": "swarm",
 }
 MAX_CAUSE = 160  # characters; the evidence has all of a step's sentence
 _TO_COME = ("changing", "due", "held")  # states of a step that has something to do, and will
@@ -140,7 +142,8 @@ def is_yet_to_come(facts: Facts, name: str) -> bool:
 def layers_to_come(facts: Facts) -> tuple[str, ...]:
     """Return the layers in which the agent has yet to do something, and those that need them."""
     steps = all_steps(facts)
-    if not steps:  # the agent has not begun
+    # The agent has not begun; or the machine is too busy for the steps to answer in time.
+    if not steps or steps[-1]["state"] == "unknown":
         return LAYERS[LAYERS.index("unit") :]
     return _layers_from({step["name"] for step in steps if step["state"] in _TO_COME})
 

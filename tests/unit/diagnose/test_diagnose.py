@@ -540,6 +540,10 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
     # On a busy machine, the time for the steps has run out before this one was asked.
     late = {"name": "", "state": "unknown", "sentence": "no answer", "fix": ""}
     assert outcome({**to_come, "name": "identity", "state": "done"}, late) == "converging"
+    # Nor has systemd answered, so that nothing is known of the agent but that the boot is young.
+    boot = {"progress": {"is_coming_up": True, "waits_for": "systemd"}, "units": GONE}
+    busy = facts_of(Case("", "", "", {**missing, **boot, "steps": [late]}))
+    assert diagnose.diagnose(busy, only=["consul.config"]).outcome == "converging"
 
 
 def test_a_port_that_answers_again_is_not_blamed_by_an_old_look_of_consuls() -> None:
