@@ -18,6 +18,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.backups import gate, shelf
 from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.labels import GIVEN_LABEL
 
 log = logging.getLogger(__name__)
 
@@ -100,9 +101,9 @@ class Backups:
 def summarise(spec: Spec, index: Index, restored: Restored | None, ready_since: float) -> Summary:
     vacant = []
     for node in restored.vacant if restored else ():
-        if node.labels:
-            labels = ", ".join(f"{name}={value}" for name, value in node.labels.items())
-            vacant.append(f"{node.name} ({labels})")
+        pairs = [f"{name}={value}" for name, value in node.labels.items() if name != GIVEN_LABEL]
+        if pairs:
+            vacant.append(f"{node.name} ({', '.join(pairs)})")
     return Summary(
         every_s=spec.backups.every_s,
         since=index.taken_at or ready_since,

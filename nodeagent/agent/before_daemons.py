@@ -57,6 +57,7 @@ _IN_STATE = (  # below paths.STATE
     paths.UPDATES,
     paths.UPDATE_TURN,
     paths.UPDATE_ASKED,
+    paths.WENT_DOWN,
 )
 _IN_DATA_ROOT = ("swarm", "engine-id")  # of the Engine
 _IN_ETC = (paths.ENGINE_KEY, paths.ENGINE_CERTIFICATE, paths.ENGINE_ENVIRONMENT, paths.DISKS)

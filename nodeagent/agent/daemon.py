@@ -138,6 +138,8 @@ class Loop:
             round_began = clock.monotonic()
             cycle = self._cycle()
             self.changes_made += cycle.made_changes
+            if cycle.made_changes and cycle.is_ready:  # what is pending has just got further
+                trouble_began = clock.monotonic()
             if cycle.trouble != trouble:
                 trouble = cycle.trouble
                 trouble_began = clock.monotonic()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from typing import Any
 
 from nodeagent.commands.arguments import add_spec_option, add_verb, seconds
@@ -46,7 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.converge import pause
     from nodeagent.operations import leave
 
-    step = leave.leave(without_quorum=arguments.without_quorum)
+    step = leave.leave(without_quorum=arguments.without_quorum, attempt=str(time.time_ns()))
     loop = make_loop(arguments, status.Lines(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)

@@ -53,7 +53,7 @@ def file_server() -> Listens:
     return FileServer(partial(sharing.places, LocalFiles()))
 
 
-def _discovery() -> tuple[Registrar, Publisher]:
+def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
     """Return what keeps this node's containers in Consul, and what the Swarm publishes.
 
     Both have connections of their own, for they go on beside the loop.
@@ -74,7 +74,7 @@ def _discovery() -> tuple[Registrar, Publisher]:
         return healthy_containers() if is_up else None
 
     containers = EngineFiles(partial(mode.data_root, host), ask_healthy)
-    return Registrar(host, containers), Publisher(this_machine(), containers)
+    return Registrar(host, containers), Publisher(this_machine(), containers, wake)
 
 
 def _dns_relay(files: Files) -> Relay:
@@ -111,9 +111,11 @@ def run(arguments: argparse.Namespace) -> int:
 
     openssl.leave_out()  # before anything imports it
     ahead.ask()
-    from nodeagent.agent import backups, daemon, pictures, rows, sharing, timeline
+    from nodeagent.agent import backups, daemon, farewell, pictures, rows, sharing, timeline
     from nodeagent.discovery import edge
     from nodeagent.machine.adapters import steps_socket
+    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.notices import Notices
     from nodeagent.spec import spec
     from nodeagent.steps.kv_keys import Keys
 
@@ -134,11 +136,12 @@ def run(arguments: argparse.Namespace) -> int:
         loop.pictures = pictures.Pictures(host)
         loop.backups = backups.Backups(host)
         files_for_others = sharing.Sharing(host.files, file_server)
-        registrar, publisher = _discovery()
+        registrar, publisher = _discovery(host.clock.wake)
+        going_down = farewell.Farewell(this_machine(), Notices().ask)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
         def run_beside() -> None:
-            for run_one in (registrar.run, publisher.run):
+            for run_one in (registrar.run, publisher.run, going_down.run):
                 threading.Thread(target=run_one, args=(never,), daemon=True).start()
             daemon.watch(host, node_spec, never, registrar.look_again)
             host.clock.wake()  # nobody has watched until now
@@ -148,6 +151,7 @@ def run(arguments: argparse.Namespace) -> int:
             lambda _spec: files_for_others.settle(),
             registrar.follow,
             publisher.follow,
+            going_down.follow,
             rows.Rows(host).follow,
             edge.Edge(host.files, partial(_dns_relay, host.files)).follow,
         )

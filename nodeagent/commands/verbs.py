@@ -19,6 +19,7 @@ VERBS = {
     ),
     "apply": Verb("apply", "make this node what its spec says, once, showing progress"),
     "plan": Verb("plan", "show what apply would change here; change nothing"),
+    "drain": Verb("drain", "move a node's tasks to others without a gap, or end its drain"),
     "leave": Verb(
         "leave", "take this node out of its cluster; if interrupted, run it again to continue"
     ),
@@ -66,5 +67,6 @@ VERBS = {
         "backup_here", "restore the cluster on this new server; the agent runs it"
     ),
     "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
+    "going-down": Verb("drain", "move this node's tasks at its shutdown; systemd runs it"),
     "mend-rows": Verb("mend_rows", "put back rows that overlay networks lose; the agent runs it"),
 }

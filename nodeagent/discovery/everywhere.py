@@ -19,8 +19,9 @@ from nodeagent.discovery.published import is_known, setting
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.containers import Containers, Published, RunningContainer
-from nodeagent.machine.model import ABSENT, JsonObject, Op
+from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm_services import MOVE_LABEL
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.kv_keys import Keys
 
@@ -79,6 +80,7 @@ class Publisher:
 
     host: Host
     containers: Containers
+    wake: Callback = lambda: None  # the agent's loop
     _spec: Spec | None = None
     _news: threading.Event = field(default_factory=threading.Event)
     _nodes_seen_at: float = float("-inf")  # by the monotonic clock
@@ -115,6 +117,8 @@ class Publisher:
         if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
             return True  # a call would start an Engine that somebody has stopped
         self.settle()
+        if self.host.engine.swarm_services(MOVE_LABEL):  # the step `drain` has to see to them
+            self.wake()
         now = self.host.clock.monotonic()
         if now - self._nodes_seen_at < NODES_S:
             return False

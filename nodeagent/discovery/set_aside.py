@@ -11,6 +11,7 @@ import json
 from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.steps.drain.records import ASKED, Hold, owners_availability
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.updates.records import Turn
 
@@ -29,13 +30,16 @@ def parse(text: str) -> Record:
 def settle(host: Host, keys: Keys) -> None:
     """Keep the record as the Swarm is; raises HostError where this is no manager.
 
-    A node that the servers have drained, to be updated or because it leaves, is left out.
+    A node that the servers have drained, to be updated or because it goes, is left out.
     """
     entry = host.consul.get(keys.set_aside).get(keys.set_aside, ABSENT)
     before = parse(entry.value)
     record: Record = {}
     for node in host.engine.swarm_nodes():
         if node.availability == "active" or node.state != "ready":
+            continue
+        hold = Hold.of(node)
+        if hold is not None and hold.why != ASKED and owners_availability(node) == "active":
             continue
         known = before.get(node.name)
         if known is not None and known[0] == node.availability:

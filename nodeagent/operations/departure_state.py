@@ -21,6 +21,7 @@ from nodeagent.converge.plan import Step
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.operations.drain import Drainer
 from nodeagent.spec.secrets import ServerSecrets, load
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import consul_config, engine, swarm_nodes, swarm_record
@@ -55,6 +56,7 @@ class DepartureState:
     swarm: SwarmInfo | None = None  # None: the Engine does not answer
     nodes: tuple[SwarmNode, ...] | None = None  # None: no manager, or one without a quorum
     tasks: int = 0  # of services, on this node; as a manager counts them
+    has_tasks: bool = False  # by its own Engine
     engine_parts: tuple[tuple[Step, Any], ...] = ()  # a classic Swarm's steps, and what they see
 
     system_engine: Unit = _NO_UNIT
@@ -67,6 +69,7 @@ class DepartureState:
     voters: tuple[str, ...] = ()  # Consul's servers with a vote; only for a server
     alive: tuple[str, ...] = ()  # Consul's servers that answer; only for a server
     entries: Entries | None = None  # None: no leader, or it does not know our token
+    machine: str = ""  # Consul's id of this node, where a server could move its tasks
     services: tuple[str, ...] = ()  # ids of what this node has registered in Consul
 
     consul_data: tuple[str, ...] = ()  # names in Consul's data directory
@@ -113,7 +116,7 @@ def observe(spec: Spec, host: Host) -> DepartureState:
     if state.swarm is None:
         return state
     if _is_clusters_swarm(spec, host, state, state.swarm):
-        return state
+        return _with_tasks(spec, host, state)
     return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # the owner's: it stays in that
 
 
@@ -236,6 +239,13 @@ def _with_consul(spec: Spec, host: Host, state: DepartureState) -> DepartureStat
     if agent.server:
         return _with_consul_servers(host, state)
     return state
+
+
+def _with_tasks(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+    drainer = Drainer(spec, host, state.node)
+    if state.entries is None or not state.agent.is_active or not drainer.has_able_server():
+        return state
+    return replace(state, has_tasks=host.engine.has_tasks(), machine=drainer.machine())
 
 
 def _with_consul_servers(host: Host, state: DepartureState) -> DepartureState:

@@ -150,6 +150,8 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.UPDATES,
             paths.UPDATE_TURN,
             paths.UPDATE_ASKED,
+            paths.WENT_DOWN,
+            paths.TRAITS_TOLD,
             paths.PAUSED,
             paths.RESTORING,
             paths.DNS_ENVIRONMENT,

@@ -3,9 +3,10 @@
 Other nodes take its place first: its tasks move, its votes go, and only then does it leave the
 Swarm, and Consul last, because it speaks to the servers through Consul. The order stands in `diff`.
 
-A worker asks the servers to drain it, and they say when no task is left on it. A server drains
-itself and gives up its part in the managers' quorum. `--without-quorum` is for a cluster that does
-not answer any more, or that would lose its quorum without this node.
+Its tasks move without a gap where a server can do that (`steps/drain/`). In any case, a worker asks
+the servers to drain it, and they say when no task is left on it. A server drains itself and gives
+up its part in the managers' quorum. `--without-quorum` is for a cluster that does not answer any
+more, or that would lose its quorum without this node.
 
 `departure_state.py` has what is observed, and `departure.py` what a node also does when it changes
 its role or its name (`role_change.py`, the step `role` of the agent's loop).
@@ -24,25 +25,33 @@ from nodeagent.converge.changes import (
     RemoveFile,
     RemoveTree,
 )
-from nodeagent.converge.cluster_changes import ChangeSwarmNode, LeaveSwarm
+from nodeagent.converge.cluster_changes import ChangeSwarmNode, LeaveSwarm, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.operations import departure, role_change
 from nodeagent.operations.departure_state import CLUSTER_FILES, DepartureState, observe
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import consul_config
+from nodeagent.steps.drain.records import LEAVE, Answer, Request
+from nodeagent.steps.kv_keys import Keys
 
 _ALL_THE_SAME = "nodeagent leave --without-quorum"
 _LEAVE = LeaveSwarm("this node leaves its cluster")
 
 
-def diff(spec: Spec, state: DepartureState, *, without_quorum: bool = False) -> Plan:
-    """Leave the cluster: the Swarm first, then Consul, and this node's record last."""
+def diff(
+    spec: Spec, state: DepartureState, *, without_quorum: bool = False, attempt: str = "1"
+) -> Plan:
+    """Leave the cluster: the Swarm first, then Consul, and this node's record last.
+
+    `attempt` is a number that tells this run from earlier ones.
+    """
     if state.identity is None:
         return done(
             f"this node is in no cluster; its Engine keeps running, and {paths.SECRETS} stays"
         )
     return (
         _prepare(spec, state, without_quorum=without_quorum)
+        or (None if without_quorum else _move_tasks(spec, state, attempt))
         or _stop_agent(state)
         or _leave_swarm(spec, state, without_quorum=without_quorum)
         or _undo_classic_swarm(spec, state)
@@ -61,6 +70,26 @@ def _prepare(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan
         or departure.start_system_engine(state)
         or departure.start_consul(state, f"; to leave anyway: {_ALL_THE_SAME}")
     )
+
+
+def _move_tasks(spec: Spec, state: DepartureState, attempt: str) -> Plan | None:
+    """Have the successors of this node's tasks run, while it is still a member like any other."""
+    if not state.machine:
+        return None
+    keys = Keys(spec.key_prefix)
+    asked = state.entry(keys.drain(state.node))
+    request = Request(attempt, LEAVE, state.machine)
+    if Request.parse(asked.value) != request:
+        if not state.has_tasks:
+            return None
+        reason = "ask the servers to start this node's tasks on others"
+        return change(UpdateRecord(keys.drain(state.node), request.dump(), asked.index, reason))
+    answer = Answer.parse(state.entry(keys.drained(state.node)).value)
+    if answer is None or answer.id != attempt:
+        return wait("a server to move this node's tasks")
+    if answer.state == "stopped":
+        return block(answer.sentence, fix="correct that; or first: nodeagent drain --force")
+    return None if answer.state == "done" else wait(answer.sentence.removeprefix("waiting for "))
 
 
 def _stop_agent(state: DepartureState) -> Plan | None:
@@ -180,7 +209,7 @@ def _forget_cluster(state: DepartureState) -> Plan:
 TURN = Step("role", requires=(), observe=observe, diff=role_change.settle)
 
 
-def leave(*, without_quorum: bool) -> Step:
+def leave(*, without_quorum: bool, attempt: str = "1") -> Step:
     """Return the one step of `nodeagent leave`."""
-    leave_cluster = functools.partial(diff, without_quorum=without_quorum)
+    leave_cluster = functools.partial(diff, without_quorum=without_quorum, attempt=attempt)
     return Step("leave", requires=(), observe=observe, diff=leave_cluster)

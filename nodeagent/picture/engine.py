@@ -57,7 +57,8 @@ def nodes(view: View) -> Items:
         name = short_name(node["Description"]["Hostname"])
         items[name] = Item(node["Spec"]["Availability"])
         for label, value in section(node, "Spec", "Labels").items():
-            items[f"{name}: {label}"] = Item(value)
+            if not label.startswith("nodeagent."):  # the servers' own notes
+                items[f"{name}: {label}"] = Item(value)
     return items
 
 

@@ -1,9 +1,9 @@
 """Give a spec this machine's own values: what the metadata service says, and the address it keeps.
 
 One spec serves all machines. It can say `metadata:private` for the address and `metadata:region`
-for the datacenter, which each machine then asks of the provider's metadata service: once in each
-boot, for the answer is kept in paths.METADATA, and never if the spec leaves nothing open. Whoever
-works with the spec of a node has it from `settle`.
+for the datacenter or a label, which each machine then asks of the provider's metadata service: once
+in each boot, for the answer is kept in paths.METADATA, and never if the spec leaves nothing open.
+Whoever works with the spec of a node has it from `settle`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def known(spec: Spec, text: str | None) -> Spec:
 
 def needs_metadata(spec: Spec) -> bool:
     """Whether the spec leaves open what only the provider's metadata service can say."""
-    return spec.address == PRIVATE or spec.datacenter == REGION
+    return spec.address == PRIVATE or REGION in (spec.datacenter, *(spec.labels or {}).values())
 
 
 def _fill(spec: Spec, droplet: Droplet) -> Spec:
@@ -85,4 +85,7 @@ def _fill(spec: Spec, droplet: Droplet) -> Spec:
         spec = replace(spec, address=droplet.private_address)
     if spec.datacenter == REGION:
         spec = replace(spec, datacenter=droplet.region)
+    for name, value in (spec.labels or {}).items():
+        if value == REGION:
+            spec = replace(spec, labels={**(spec.labels or {}), name: droplet.region})
     return spec

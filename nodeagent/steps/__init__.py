@@ -13,6 +13,7 @@ from nodeagent.steps import (
     guard,
     identity,
     kernel,
+    labels,
     members,
     ports,
     quorum,
@@ -22,6 +23,7 @@ from nodeagent.steps import (
     swarm,
 )
 from nodeagent.steps.classic import port, signing
+from nodeagent.steps.drain import step as drain
 from nodeagent.steps.updates import step as updates
 
 STEPS: tuple[Step, ...] = (
@@ -40,6 +42,8 @@ STEPS: tuple[Step, ...] = (
     swarm.STEP,
     services.STEP,
     members.STEP,
+    labels.STEP,
+    drain.STEP,
     restart.STEP,
     updates.STEP,
 )

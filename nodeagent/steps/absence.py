@@ -20,12 +20,20 @@ from nodeagent.machine import json_text
 from nodeagent.machine.durations import span
 from nodeagent.machine.model import Entry
 from nodeagent.spec.spec import Spec
+from nodeagent.steps.drain.records import NOTICE, SHUTDOWN, Request
 from nodeagent.steps.kv_keys import Keys
-from nodeagent.steps.members_state import MembersState, departures, node_names, why_needed
+from nodeagent.steps.members_state import (
+    MembersState,
+    departures,
+    is_disposable,
+    node_names,
+    why_needed,
+)
 
 NOTES_PER_GRACE_PERIOD = 100
 SHORTEST_INTERVAL_S = 10.0  # between two notes, however short the grace period is
 MOST_ADDED_S = 60.0  # by one look; two intervals where those are longer
+DISPOSABLE_S = 120  # the grace period of a disposable machine that has said nothing: a reboot fits
 SOON_S = 60.0  # so short before its end, a grace period is looked at more often
 
 
@@ -56,6 +64,17 @@ class Absence:
         return json.dumps(fields)
 
 
+def _grace_s(spec: Spec, state: MembersState, node: str) -> int | None:
+    """Return for how long a node may be gone; None for ever."""
+    after_s = spec.reaper.after_s
+    if not is_disposable(spec, state, node):
+        return after_s
+    request = Request.parse(state.entry(Keys(spec.key_prefix).drain(node)).value)
+    if request is not None and request.why in (SHUTDOWN, NOTICE):
+        return 0
+    return min(DISPOSABLE_S, after_s or DISPOSABLE_S)
+
+
 def absent_nodes(spec: Spec, state: MembersState) -> Iterator[tuple[str, Absence | None]]:
     """Yield each node that is gone without having left, and what is noted of its absence."""
     keys = Keys(spec.key_prefix)
@@ -73,28 +92,28 @@ def overdue_nodes(spec: Spec, state: MembersState) -> Iterator[str]:
     Where the provider is asked as well (`reaper.evidence`), they are due once an interval: its
     program takes its time, and may say no for days.
     """
-    grace_s = spec.reaper.after_s
-    if grace_s is None:
-        return
     for node, absence in absent_nodes(spec, state):
-        if absence is None:
+        grace_s = _grace_s(spec, state, node)
+        if absence is None or grace_s is None:
             continue
-        is_over = _gone_s(spec, state, absence) >= grace_s
-        is_asked_now = spec.reaper.evidence is None or _is_to_be_noted(spec, state, absence)
+        is_over = _gone_s(state, absence, grace_s) >= grace_s
+        is_asked_now = spec.reaper.evidence is None or _is_to_be_noted(state, absence, grace_s)
         if is_over and is_asked_now:
             yield node
 
 
 def ends_soon(spec: Spec, state: MembersState) -> bool:
     """Whether a grace period ends within SOON_S."""
-    grace_s = spec.reaper.after_s or 0
-    for _, absence in absent_nodes(spec, state):
-        if absence is None:
+    for node, absence in absent_nodes(spec, state):
+        grace_s = _grace_s(spec, state, node)
+        if absence is None or grace_s is None:
             continue
-        left_s = grace_s - _gone_s(spec, state, absence)
+        left_s = grace_s - _gone_s(state, absence, grace_s)
         if 0 < left_s <= SOON_S:
             return True
-    return False
+    # One that has none is as good as gone, though the Swarm takes a while to miss it.
+    going = [node for node in node_names(spec, state) if _grace_s(spec, state, node) == 0]
+    return any(node not in state.alive and not state.is_gone(node) for node in going)
 
 
 def notes(spec: Spec, state: MembersState) -> Iterator[Change]:
@@ -104,16 +123,17 @@ def notes(spec: Spec, state: MembersState) -> Iterator[Change]:
         key = keys.gone(node)
         if key in state.entries and not state.is_gone(node):
             yield DeleteKeys((key,), f"{node} is back")
-    if spec.reaper.after_s is None:
-        return
     for node, absence in absent_nodes(spec, state):
+        grace_s = _grace_s(spec, state, node)
+        if grace_s is None:
+            continue
         if absence is None:
             yield _note(keys, state, node, 0, f"{node} is gone")
             continue
         if _is_being_removed(state, node):
             continue
-        if _is_to_be_noted(spec, state, absence):
-            gone_s = _gone_s(spec, state, absence)
+        if _is_to_be_noted(state, absence, grace_s):
+            gone_s = _gone_s(state, absence, grace_s)
             reason = _describe(spec, state, node, gone_s)
             yield _note(keys, state, node, gone_s, reason)
 
@@ -142,12 +162,12 @@ def _note(keys: Keys, state: MembersState, node: str, gone_s: float, reason: str
 
 def summaries(spec: Spec, state: MembersState) -> Iterator[str]:
     """Yield a sentence for `status` about each node that is gone."""
-    grace_s = spec.reaper.after_s
     for node, absence in absent_nodes(spec, state):
+        grace_s = _grace_s(spec, state, node)
         if grace_s is None or absence is None:
             yield f"{node} is gone, and stays a member: reaper.after is never"
             continue
-        gone_s = _gone_s(spec, state, absence)
+        gone_s = _gone_s(state, absence, grace_s)
         summary = f"{node} has been gone for {span(gone_s)} of {span(grace_s)}"
         if gone_s >= grace_s:
             obstacle = why_needed(state, node)
@@ -157,21 +177,20 @@ def summaries(spec: Spec, state: MembersState) -> Iterator[str]:
         yield summary
 
 
-def _interval_s(spec: Spec) -> float:
+def _interval_s(grace_s: int) -> float:
     """How often an absence is noted."""
-    grace_s = spec.reaper.after_s or 0
     return max(grace_s / NOTES_PER_GRACE_PERIOD, SHORTEST_INTERVAL_S)
 
 
-def _gone_s(spec: Spec, state: MembersState, absence: Absence) -> float:
+def _gone_s(state: MembersState, absence: Absence, grace_s: int) -> float:
     """For how long a node has been gone by now."""
     since_noted_s = max(state.now - absence.noted_s, 0.0)
-    most_added_s = max(2 * _interval_s(spec), MOST_ADDED_S)
+    most_added_s = max(2 * _interval_s(grace_s), MOST_ADDED_S)
     added_s = min(since_noted_s, most_added_s)
     return absence.gone_s + added_s
 
 
-def _is_to_be_noted(spec: Spec, state: MembersState, absence: Absence) -> bool:
+def _is_to_be_noted(state: MembersState, absence: Absence, grace_s: int) -> bool:
     """Whether an interval has passed since the last note, or the clock has been set back."""
     since_noted_s = state.now - absence.noted_s
-    return since_noted_s < 0 or since_noted_s >= _interval_s(spec)
+    return since_noted_s < 0 or since_noted_s >= _interval_s(grace_s)

@@ -75,6 +75,11 @@ class Keys:
         return f"{self.prefix}backup-claim"
 
     @property
+    def balance(self) -> str:
+        """What the servers remember while they spread tasks."""
+        return f"{self.prefix}swarm/balance"
+
+    @property
     def restart_lock(self) -> str:
         """The lock of the node whose Engine is restarted. All nodes may write it."""
         return f"{self.prefix}engine-restart"
@@ -102,6 +107,22 @@ class Keys:
     def leaving(self, node: str) -> str:
         """How far a node that leaves on purpose has come: asked | drained | left, and its id."""
         return f"{self.of_node(node)}leaving"
+
+    def drain(self, node: str) -> str:
+        """That this node is to be drained, and why."""
+        return f"{self.of_node(node)}drain"
+
+    def drained(self, node: str) -> str:
+        """How far the servers have come with that."""
+        return f"{self.of_node(node)}moved"
+
+    def traits(self, node: str) -> str:
+        """What this node says of itself by its spec."""
+        return f"{self.of_node(node)}traits"
+
+    def refused_labels(self, node: str) -> str:
+        """Why it does not have a label that it has asked for."""
+        return f"{self.of_node(node)}refused-labels"
 
     def updates(self, node: str) -> str:
         """What this node says of its updates."""

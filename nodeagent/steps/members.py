@@ -23,7 +23,7 @@ removed: host names and registrations count only where `MembersState.is_at` conf
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from nodeagent import paths
@@ -54,6 +54,7 @@ from nodeagent.steps import (
     swarm_record,
     unheard,
 )
+from nodeagent.steps.drain.records import is_able
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.members_state import (
     MembersState,
@@ -97,7 +98,22 @@ def observe_nodes(spec: Spec, host: Host, state: MembersState, *, is_classic: bo
     )
 
 
-def observe_servers(host: Host) -> MembersState:
+def observe_as_able(spec: Spec, host: Host) -> MembersState | None:
+    """Return the native Swarm's cluster on one server, and None on all other nodes.
+
+    It is chosen as the acting one is, but among those of a release that drains and gives labels.
+    """
+    if not spec.is_server:
+        return None
+    registered = host.consul.registrations(NODE_SERVICE)
+    unable = [node for node, service in registered.items() if not is_able(service)]
+    state = observe_servers(host, but=unable)
+    if state.acting != state.node or mode.decide(spec, host, host.engine.info()).is_classic:
+        return None
+    return observe_nodes(spec, host, state, is_classic=False)
+
+
+def observe_servers(host: Host, but: Collection[str] = ()) -> MembersState:
     """Find out which server is to act."""
     node = host.network.hostname()
     passing = host.consul.passing(NODE_SERVICE)
@@ -111,7 +127,7 @@ def observe_servers(host: Host) -> MembersState:
     )
     own_members = [member for member in state.members if member.name == node]
     has_vote = any(member.node_id in voters for member in own_members)
-    candidates = state.alive.intersection(state.voters)
+    candidates = state.alive.intersection(state.voters).difference(but)
     if candidates & passing:  # else they may all be waiting for this very step
         candidates &= passing
     acting = min(candidates, default="")
@@ -341,18 +357,6 @@ def _deregister_replaced(state: MembersState) -> Iterator[Change]:
             yield DeregisterFormer(member.name)
 
 
-def _own_entry(state: MembersState, node: str) -> SwarmNode | None:
-    """Return the ready entry that a node registered as its own, if the managers confirm it."""
-    own_id = swarm_nodes.registered_id(state.registered[node])
-    entries = state.in_swarm(node)
-    entry = swarm_nodes.by_id(entries, own_id)
-    if entry is None or entry.state != swarm_nodes.READY:
-        return None
-    if not state.is_at(node, entry):
-        return None
-    return entry
-
-
 def _restore_places(spec: Spec, state: MembersState) -> Iterator[Change]:
     """Keep each node's labels and availability, and tell nodes that the Swarm has removed them."""
     if not state.swarm:
@@ -369,7 +373,7 @@ def _restore_places(spec: Spec, state: MembersState) -> Iterator[Change]:
         answer = places.answer(spec, state.entries, node, own_id, listed_ids)
         if answer is not None:
             yield answer
-        own_entry = _own_entry(state, node) if service else None
+        own_entry = state.own_entry(node) if service else None
         if own_entry is None:
             continue
         former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
@@ -386,7 +390,7 @@ def _remove_old_entries(state: MembersState) -> Iterator[Change]:
     for node in state.registered:
         if node not in state.alive:
             continue
-        if _own_entry(state, node) is None:
+        if state.own_entry(node) is None:
             continue
         for entry in state.in_swarm(node):
             if entry.id in ids_in_use or entry.state != swarm_nodes.DOWN:

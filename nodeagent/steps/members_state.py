@@ -19,6 +19,7 @@ from nodeagent.steps import swarm_nodes
 from nodeagent.steps.identity import NODE_NAME
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.swarm_nodes import Registrations
+from nodeagent.steps.traits import Traits
 
 
 @dataclass(frozen=True)
@@ -75,6 +76,14 @@ class MembersState:
                 addresses.append(member.address)
         return entry.address in addresses
 
+    def own_entry(self, node: str) -> SwarmNode | None:
+        """Return the ready entry that a node registered as its own, if the managers confirm it."""
+        own_id = swarm_nodes.registered_id(self.registered[node])
+        entry = swarm_nodes.by_id(self.in_swarm(node), own_id)
+        if entry is None or entry.state != swarm_nodes.READY:
+            return None
+        return entry if self.is_at(node, entry) else None
+
     def is_gone(self, node: str) -> bool:
         """Whether nothing speaks for a node: no gossip, no passing check, no ready entry."""
         if node in self.alive or node in self.passing:
@@ -117,6 +126,12 @@ def names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
 
 def node_names(spec: Spec, state: MembersState) -> list[str]:
     return names(spec, state.registered, state.entries)
+
+
+def is_disposable(spec: Spec, state: MembersState, node: str) -> bool:
+    """Whether a node says that it is one of a group of workers that come and go."""
+    traits = Traits.parse(state.entry(Keys(spec.key_prefix).traits(node)).value)
+    return traits is not None and traits.is_disposable and node not in state.voters
 
 
 def departures(spec: Spec, state: MembersState) -> Iterator[Departure]:

@@ -26,6 +26,7 @@ from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import kv_keys, swarm_nodes
+from nodeagent.steps.drain.records import HOLD_LABEL, owners_availability
 
 
 @dataclass(frozen=True)
@@ -39,11 +40,12 @@ class Place:
 
     @classmethod
     def of(cls, node: SwarmNode, machine: str) -> Place:
+        """A drain by nodeagent is no part of it: that follows the machine by itself."""
         return cls(
             entry=node.id,
             machine=machine,
-            labels=dict(node.labels),
-            availability=node.availability,
+            labels={name: value for name, value in node.labels.items() if name != HOLD_LABEL},
+            availability=owners_availability(node),
         )
 
     @classmethod
@@ -127,7 +129,7 @@ def follow(
         yield ChangeSwarmNode(
             own.id,
             f"give {node}, which has joined the Swarm again, its labels and availability back",
-            availability=availability,
+            availability=availability if availability != current.availability else "",
             labels=labels_back,
         )
     if recorded is not None or not restored.is_plain:

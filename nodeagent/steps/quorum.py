@@ -74,6 +74,7 @@ class QuorumState:
     join_addresses: tuple[str, ...] = ()  # where `join` says the servers are
     unresolved: tuple[str, ...] = ()  # names in `join` that have no address
     is_known: bool | None = True  # Consul has the token that this node shows; None: not yet said
+    is_own_token: bool = False  # the one that Consul does not know; asked only of a disposable node
     access: Access | None = None  # on a secured cluster's servers, once there is a leader
     voters: tuple[str, ...] | None = None  # asked for when more call themselves servers
     new_names: str | None = None  # a server's record of their names, where that is to be written
@@ -142,7 +143,8 @@ def _observe_led(spec: Spec, host: Host, state: QuorumState) -> QuorumState:
     if spec.is_secured and not spec.is_server:
         is_known = host.consul.knows_token()
         if not is_known:
-            return replace(state, is_known=is_known)
+            is_own_token = spec.is_disposable and bool(secrets.read(spec, host)[1].in_use)
+            return replace(state, is_known=is_known, is_own_token=is_own_token)
     # SRV records are answered from stale state too, so they count only beside a leader and a
     # read that went through it.
     keys = kv_keys.Keys(spec.key_prefix)
@@ -287,6 +289,8 @@ def _with_leader(spec: Spec, state: QuorumState) -> Plan:
         return change(RemoveFile(paths.QUORUM_LOST))
     if state.is_known is None:
         return wait("Consul to start its access rules")
+    if not state.is_known and state.is_own_token:  # its place was given up while it was away
+        return change(RemoveFile(paths.NODE_TOKEN))
     if not state.is_known:
         return _unknown_token(spec)
     if state.access is not None:

@@ -30,6 +30,7 @@ from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import mode, mtu
 from nodeagent.steps.access import serial_and_token
+from nodeagent.steps.drain.records import ABLE
 from nodeagent.steps.kv_keys import Keys
 
 VOUCHED = (NODE_SERVICE, ENGINE_SERVICE)  # whose checks the loop passes or fails
@@ -140,6 +141,7 @@ def services_of(
             **by_token,
             **by_release,
             **by_mtu,
+            **(ABLE if spec.is_server else {}),
         },
         ttl_s=TTL_S,
     )

@@ -5,6 +5,9 @@ with the whole document at /metadata/v1.json, and with each value at a path of i
 /metadata/v1/. It recognises a droplet by its address, or by its MAC, since a new droplet asks
 before it has an address. The document is the file metadata.json in the droplet's directory, which
 is read for every request.
+
+To a machine that `give_notice` was called for, it answers as EC2's does to a spot instance
+(docs.aws.amazon.com/AWSEC2/latest/UserGuide/spot-instance-termination-notices.html).
 """
 
 from __future__ import annotations
@@ -16,10 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from tests.lab.lab import Lab
+    from tests.lab.lab import Lab, Machine
 
 ADDRESS = "169.254.169.254"
 PORT = 80
+_TOKEN = "a-session"
+_TOKEN_LIFETIME = "X-aws-ec2-metadata-token-ttl-seconds"
 
 #: Keys of the document that have another name in a path.
 _RENAMED = {
@@ -63,6 +68,12 @@ def serve(lab: Lab) -> None:
 
     command = (sys.executable, "-m", "tests.lab.metadata", lab.machines_dir)
     lab.start("metadata", *command, listens=answers)
+
+
+def give_notice(machine: Machine, action: str | None) -> None:
+    """Announce this to a spot instance, such as `terminate`; None: nothing."""
+    notice = json.dumps({"action": action, "time": "2017-09-18T08:22:00Z"}) if action else ""
+    (machine.directory / f"notice-{machine.address}").write_text(notice, "utf-8")
 
 
 def answer(document: dict[str, Any], path: str) -> str | None:
@@ -116,9 +127,24 @@ def _is_numbered(value: Any) -> bool:
 class _Service(BaseHTTPRequestHandler):
     machines: Path
 
+    def _notice(self) -> str | None:
+        """What is announced to who asks; None if that is no spot instance."""
+        files = list(self.machines.glob(f"*/notice-{self.client_address[0]}"))
+        return files[0].read_text("utf-8") if files else None
+
+    def do_PUT(self) -> None:
+        is_asked = self.path == "/latest/api/token" and _TOKEN_LIFETIME in self.headers
+        self._send(_TOKEN if is_asked and self._notice() is not None else None)
+
     def do_GET(self) -> None:
+        if self.path == "/latest/meta-data/spot/instance-action":
+            has_token = self.headers["X-aws-ec2-metadata-token"] == _TOKEN
+            self._send((self._notice() or None) if has_token else None)
+            return
         document = document_of(self.client_address[0], self.machines)
-        text = None if document is None else answer(document, self.path)
+        self._send(None if document is None else answer(document, self.path))
+
+    def _send(self, text: str | None) -> None:
         body = (text or "not found").encode()
         self.send_response(404 if text is None else 200)
         kind = "application/json" if self.path.endswith(".json") else "text/plain; charset=utf-8"

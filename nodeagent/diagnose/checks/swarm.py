@@ -29,10 +29,12 @@ from nodeagent.diagnose.facts.swarm import (
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
 from nodeagent.diagnose.steps import find_step, step_finding
+from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import JsonObject
 from nodeagent.steps import swarm_nodes
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul_config import SYSTEM_DOCKER
+from nodeagent.steps.drain.records import ASKED, LEAVE
 
 DAY_S = 86_400.0
 MOST_NAMES = 4  # of nodes that one finding lists
@@ -240,12 +242,13 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
     is_being_updated = find_step(facts, "updates").get("state") == "waiting"
     for node in nodes:
         is_spared = node["id"] == own_id and node["availability"] != "active"
-        if is_spared and not is_being_updated:
-            id_ = shlex.quote(own_id)
+        held_for = node.get("held_for", "")
+        if is_spared and not is_being_updated and held_for in ("", ASKED, LEAVE):
+            fix = f"docker node update --availability active {shlex.quote(own_id)}"
             yield warning(
                 cause=f"this node takes no new tasks: its availability is {node['availability']}",
                 evidence=("docker node ls",),
-                fix=(f"docker node update --availability active {id_}  # if it is to work",),
+                fix=(f"{'nodeagent drain --back' if held_for else fix}  # if it is to work",),
             )
     down = [node for node in nodes if swarm_nodes.is_missing(node["state"])]
     if down:
@@ -263,6 +266,23 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
         yield note(
             cause=f"the Swarm has {managers} managers: {managers - 1} are as safe, "
             f"{managers + 1} are safer",
+        )
+
+
+def _zones(facts: Facts) -> Iterator[Finding]:
+    """By the label `zone`. A cluster in one zone has nothing left when that goes: it is told so."""
+    nodes = facts[SWARM_NODES]
+    zones = {node.get("zone", "") for node in nodes} - {""}
+    managers = [node for node in nodes if node["role"] == "manager"]
+    for zone in sorted(zones):
+        inside = [node["name"] for node in managers if node.get("zone") == zone]
+        if len(managers) - len(inside) >= majority(len(managers)):
+            continue
+        report = warning if len(zones) > 1 and len(managers) >= 3 else note
+        yield report(
+            cause=f"the loss of zone {zone} would end the quorum: it has {len(inside)} of "
+            f"{len(managers)} servers",
+            evidence=(f"zone={zone}: {', '.join(inside)}",),
         )
 
 
@@ -379,6 +399,7 @@ CHECKS = (
     settling("swarm.state", "swarm", "this node takes part in its Swarm", _state, LIVE),
     settling("swarm.managers", "swarm", "the Swarm's managers answer", _managers, LIVE),
     settling("swarm.nodes", "swarm", "all nodes are ready", _nodes, LIVE),
+    Check("swarm.zones", "swarm", "the quorum outlasts the loss of a zone", _zones),
     settling("swarm.overlay", "swarm", "containers reach other nodes", _overlay, LIVE),
     settling("swarm.containers", "swarm", "a classic Swarm's containers run", _containers),
     settling("swarm.registered", "swarm", "a classic Swarm lists this node", _registered),

@@ -16,9 +16,11 @@ from nodeagent.diagnose.facts.peers import Asker
 from nodeagent.diagnose.facts.units import process
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
+from nodeagent.machine.adapters.engine_answers import swarm_node
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes import Probes
 from nodeagent.steps.classic import membership
+from nodeagent.steps.drain.records import Hold
 from nodeagent.steps.mode import SWARM_STATE
 from nodeagent.steps.swarm_record import Keys
 
@@ -55,6 +57,8 @@ class SwarmNode(TypedDict):
     role: str
     availability: str
     state: str
+    zone: str  # its label of that name; "" without one. Release 0.1.0 has neither this key,
+    held_for: str  # nor this: why the servers have drained or paused it; "" if they have not
 
 
 class SwarmRecord(TypedDict, total=False):
@@ -151,17 +155,22 @@ def _nodes(context: Context) -> list[SwarmNode]:
     if not engine["is_manager"] or not has_leader:
         return []
     nodes = context.probes.get(f"{ENGINE}/nodes").body
-    return [
-        {
-            "id": node["ID"],
-            "name": node["Description"]["Hostname"],
-            "address": node["Status"].get("Addr", ""),
-            "role": node["Spec"]["Role"],
-            "availability": node["Spec"]["Availability"],
-            "state": node["Status"]["State"],
-        }
-        for node in nodes
-    ]
+    return [_node(node) for node in nodes]
+
+
+def _node(entry: JsonObject) -> SwarmNode:
+    node = swarm_node(entry)
+    hold = Hold.of(node)
+    return {
+        "id": node.id,
+        "name": entry["Description"]["Hostname"],
+        "address": entry["Status"].get("Addr", ""),
+        "role": node.role,
+        "availability": node.availability,
+        "state": node.state,
+        "zone": node.labels.get("zone", ""),
+        "held_for": hold.why if hold and hold.has == node.availability != hold.had else "",
+    }
 
 
 def _record(context: Context) -> SwarmRecord:

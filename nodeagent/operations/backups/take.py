@@ -20,6 +20,7 @@ from nodeagent.spec.secrets import Secrets
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import access, mode, places, swarm_nodes
 from nodeagent.steps.backups import shelf
+from nodeagent.steps.drain.records import HOLD_LABEL, owners_availability
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.places import Place
 from nodeagent.steps.updates.records import Turn
@@ -145,9 +146,8 @@ def _nodes(spec: Spec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple[For
     turn = Turn.parse(entries.get(Keys(spec.key_prefix).update_turn, ABSENT).value)
     tokens = host.consul.tokens().values() if spec.is_secured else ()
     members = {member.name: member for member in host.consul.members()}
-    for (
-        entry
-    ) in in_swarm:  # gossip forgets who is away; of one with labels, the servers have a note
+    # Gossip forgets who is away; of one with labels, the servers have a note.
+    for entry in in_swarm:
         place = Place.parse(entries.get(places.key(spec, entry.name), ABSENT))
         if place is not None and entry.name not in members:
             is_server = entry.role == "manager"
@@ -162,8 +162,10 @@ def _nodes(spec: Spec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple[For
         node = FormerNode(name, member.server, member.address, member.node_id, tokens=own_tokens)
         if own_entries:
             entry = own_entries[0]
-            is_drained_for_update = turn.node == name and turn.phase and turn.availability
-            availability = turn.availability if is_drained_for_update else entry.availability
-            node = replace(node, entry=entry.id, availability=availability, labels=entry.labels)
+            availability = owners_availability(entry)
+            if turn.node == name and turn.phase and turn.availability:  # drained for its update
+                availability = turn.availability
+            labels = {name: text for name, text in entry.labels.items() if name != HOLD_LABEL}
+            node = replace(node, entry=entry.id, availability=availability, labels=labels)
         nodes.append(node)
     return tuple(nodes)

@@ -3,7 +3,7 @@
 Which server that is, the step `members` says. All that it does follows from what stands in Consul
 and in the Swarm, so another server can go on at any point. A turn goes through these phases:
 
-- `drain`: the Swarm moves the node's tasks to others, unless the updates stop no container;
+- `drain`: the step `drain` moves the node's tasks to others, unless the updates stop no container;
 - `update`: the node updates itself and says when that is over;
 - `return`: it gets its tasks back, and the Swarm's services have all that they had before;
 - `failed`, instead: nobody else gets a turn until somebody asks for updates again. That the node is
@@ -25,6 +25,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.versions import numbers
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import members, mode, swarm_nodes
+from nodeagent.steps.drain.records import UPDATE, Hold, owners_availability
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.members_state import MembersState, node_names
 from nodeagent.steps.restart import missing_servers
@@ -189,7 +190,7 @@ def _begin(spec: Spec, state: TurnsState) -> Iterator[Change]:
         node=node,
         phase="drain",
         since=state.now,
-        availability=entry.availability if entry and report.stops_containers else "",
+        availability=owners_availability(entry) if entry and report.stops_containers else "",
         lacking=state.lacking,
         trouble="",
     )
@@ -281,11 +282,12 @@ def _drain(spec: Spec, state: TurnsState) -> Iterator[Change]:
     turn = state.turn
     entry = state.own_entry
     if turn.availability and entry is not None:
-        if entry.availability != "drain":
-            reason = f"drain {turn.node}, which is updated next"
-            yield ChangeSwarmNode(entry.id, reason, availability="drain")
+        hold = Hold.of(entry)
+        is_of_turn = hold is not None and hold.id == str(turn.number)
+        if hold is not None and is_of_turn and hold.trouble and hold.has == hold.had != "drain":
+            yield _fail(spec, state, hold.trouble)
             return
-        if state.tasks:
+        if entry.availability != "drain" or state.tasks:
             return
     if state.restart_lock.session:
         return
@@ -297,18 +299,19 @@ def _follow(spec: Spec, state: TurnsState, report: Report) -> Iterator[Change]:
     turn = state.turn
     if report.ended >= turn.number:
         if report.error:
-            turn = replace(
-                turn,
-                phase="failed",
-                trouble=f"{turn.node}: {report.error}",
-                asking=(),  # only a new request goes on
-            )
-            yield _write(spec, state, turn, f"note that the update of {turn.node} has failed")
+            yield _fail(spec, state, report.error)
             return
         turn = replace(turn, phase="return", trouble="")
         yield _write(spec, state, turn, f"note that the update of {turn.node} has ended")
         return
     yield from _complain_if_late(spec, state, f"{turn.node} has not come back from its update")
+
+
+def _fail(spec: Spec, state: TurnsState, error: str) -> Change:
+    node = state.turn.node
+    # Only a new request goes on.
+    turn = replace(state.turn, phase="failed", trouble=f"{node}: {error}", asking=())
+    return _write(spec, state, turn, f"note that the update of {node} has failed")
 
 
 def _return(spec: Spec, state: TurnsState) -> Iterator[Change]:
@@ -327,6 +330,9 @@ def _return(spec: Spec, state: TurnsState) -> Iterator[Change]:
 def _is_back(state: TurnsState) -> bool:
     """Whether the node is ready, by its own account and by that of the Swarm."""
     entry = state.own_entry
+    hold = Hold.of(entry) if entry else None
+    if hold is not None and hold.why == UPDATE:
+        return False
     is_ready_in_swarm = entry is None or entry.state == swarm_nodes.READY
     return is_ready_in_swarm and state.turn.node in state.cluster.passing
 
@@ -341,12 +347,12 @@ def _complain_if_late(spec: Spec, state: TurnsState, trouble: str) -> Iterator[C
 
 
 def _give_back(state: TurnsState) -> Iterator[Change]:
-    """Give the node the availability that it had before."""
+    """Give the node its availability back, where a server of release 0.1.0 has drained it."""
     entry = state.own_entry
     availability = state.turn.availability
     if entry is None or not availability or availability == "drain":
         return
-    if entry.availability == "drain":
+    if entry.availability == "drain" and Hold.of(entry) is None:
         reason = f"give {state.turn.node} its tasks back"
         yield ChangeSwarmNode(entry.id, reason, availability=availability)
 

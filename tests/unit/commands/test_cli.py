@@ -34,12 +34,13 @@ from tests.unit.fakes import SPEC, FakeClock, Machine
 
 SECURED = SPEC.replace("role: server\n", "").replace("[]\nsecurity: off", "[10.10.0.11]")
 VERBS = [
-    *("run", "apply", "plan", "leave", "reset", "status", "diagnose", "changes", "timeline"),
-    *("update", "services", "compose", "consul"),
+    *("run", "apply", "plan", "drain", "leave", "reset", "status", "diagnose", "changes"),
+    *("timeline", "update", "services", "compose", "consul"),
     *("pause", "resume", "recover", "backup"),
     *("install", "bootstrap", "bake", "seal", "verify-image", "secrets"),
     *("secrets new", "secrets rotate", "secrets forget", "user-data", "validate", "schema"),
     *("before-engine", "before-daemons", "update-here", "backup-here", "restore-here", "picture"),
+    "going-down",
     "mend-rows",
 ]
 HEAVY = ("docker", "requests", "dns", "psutil", "cryptography", "nacl")

@@ -77,6 +77,21 @@ SHOWN_BY = {
         "Bring one thing back": "backups::what_was_removed_is_brought_back",
         "Add files of your own": "backups::commands_that_fail_are_told_of_and_cost_no_backup",
     },
+    "nodes.md": {
+        "Nodes that come and go": """
+            drain::a_plain_drain_loses_requests
+            drain::all_nodes_are_updated""",
+        "Drain a node": """
+            drain::a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was
+            drain::services_whose_new_tasks_never_get_healthy_keep_their_old_ones
+            drain::what_may_not_run_twice_or_elsewhere_ends_with_the_drain""",
+        "Shutdown and reboot": "drain::each_node_in_turn",
+        "Groups of workers": """
+            group::it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left
+            drain::each_node_in_turn""",
+        "Balance": "group::a_node_that_comes_gets_its_labels_and_its_share",
+        "Labels": "group::a_node_that_comes_gets_its_labels_and_its_share",
+    },
     "network.md": {
         "The network": "ports::all_are_open_without_it_and_two_with_it",
         "Published ports": """

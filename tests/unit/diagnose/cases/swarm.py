@@ -37,6 +37,17 @@ def own(**values: str) -> dict[str, Any]:
     return {"swarm.nodes": change}
 
 
+def zones(*of_servers: str) -> dict[str, Any]:
+    """Servers in these zones, and a worker in the last."""
+
+    def change(nodes: list[dict[str, str]]) -> list[dict[str, str]]:
+        server, worker = sorted(nodes, key=lambda node: node["role"])
+        servers = [{**server, "zone": zone} for zone in of_servers]
+        return [*servers, {**worker, "zone": of_servers[-1]}]
+
+    return {"swarm.nodes": change}
+
+
 def container(name: str, **values: Any) -> dict[str, Any]:
     return {"swarm.containers": lambda found: {**found, name: {**found[name], **values}}}
 
@@ -147,6 +158,7 @@ CASES = (
         role="worker",
     ),
     Case("down", "swarm.nodes", "1 of 2 nodes of the Swarm are not ready", node(state="down")),
+    Case("two-zones", "swarm.zones", "zone a would end the quorum", zones("a", "a", "b")),
     Case("drained", "swarm.nodes", "takes no new tasks", own(availability="drain")),
     Case("dropped", "swarm.overlay", "10.10.6.21 do not reach each other: VXLAN", overlay(0)),
     Case("narrow", "swarm.overlay", "lose packets of more than 1350 bytes", overlay(1350)),

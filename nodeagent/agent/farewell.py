@@ -1,0 +1,96 @@
+"""A machine that goes, says so: when it is shut down, and when its provider gives notice."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from nodeagent import paths
+from nodeagent.converge.changes import RunBeside
+from nodeagent.errors import HostError
+from nodeagent.machine.protocols import Host
+from nodeagent.operations import drain
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.drain import records
+
+log = logging.getLogger(__name__)
+
+NOTICE_S = 2.0  # between two questions: the shortest notice is 30 s
+NO_PROVIDER_S = 300.0  # where nobody answers them
+
+# It is also stopped with the agent, when the machine stays up. `$$` is a `$` for the shell.
+_AT_STOP = (
+    '[ "$$(systemctl is-system-running)" = stopping ] || exit 0; '
+    "systemctl list-jobs | grep -Eq '(reboot|kexec).target' && how=--reboot; "
+    f"exec {paths.LAUNCHER} going-down $$how"
+)
+#: No process runs for it. systemd stops it before the units that it comes after, and waits.
+AT_SHUTDOWN = RunBeside(
+    paths.FAREWELL_UNIT,
+    "move this node's tasks when it goes down",
+    ("true",),
+    (
+        "RemainAfterExit=yes",
+        f"After={paths.ENGINE_UNIT} {paths.CONSUL_UNIT} {paths.DNS_UNIT} containerd.service",
+        'ExecStop=-/bin/sh -c "{}"'.format(_AT_STOP.replace('"', '\\"')),
+        f"TimeoutStopSec={drain.GOING_DOWN_S + drain.ENDING_S + 10}",
+    ),
+)
+
+
+@dataclass
+class Farewell:
+    """Has that unit there on a member of a native Swarm, and follows a provider's notices."""
+
+    host: Host
+    # Returns what the provider has announced: "" for nothing, None where no such provider is.
+    ask_provider: Callable[[], str | None]
+    _spec: Spec | None = None
+    _is_set_up: bool = False
+    _notice: str = ""  # that the servers were told of
+    _is_wanted: threading.Event = field(default_factory=threading.Event)
+
+    def follow(self, spec: Spec) -> None:
+        """A round is over."""
+        self._spec = spec
+        if spec.is_disposable:
+            self._is_wanted.set()
+        else:
+            self._is_wanted.clear()
+        if self._is_set_up:
+            return
+        try:
+            if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
+                return
+            if not self.host.systemd.unit(AT_SHUTDOWN.unit).is_active:
+                AT_SHUTDOWN.apply(self.host)
+            self._is_set_up = True
+        except HostError as error:  # there is a next round
+            log.debug("%s", error)
+
+    def run(self, stop: threading.Event) -> None:
+        """Ask the provider of a disposable machine, until `stop`."""
+        while self._is_wanted.wait() and not stop.is_set():
+            stop.wait(NOTICE_S if self.look() else NO_PROVIDER_S)
+
+    def look(self) -> bool:
+        """Pass on what is new; return False where no provider gives notices."""
+        notice = self.ask_provider()
+        if notice is None or self._spec is None:
+            return False
+        if notice == self._notice:
+            return True
+        drainer = drain.Drainer(self._spec, self.host, self.host.network.hostname())
+        try:
+            if notice:
+                log.warning("the provider takes this machine away: %s", notice)
+                drain.announce(drainer, records.NOTICE)
+            elif (request := drainer.request()) and request.why == records.NOTICE:
+                log.info("the provider has taken back its notice")
+                drainer.take_back()
+            self._notice = notice
+        except HostError as error:
+            log.debug("%s", error)
+        return True

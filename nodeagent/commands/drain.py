@@ -1,0 +1,125 @@
+"""The verbs `drain`, and `going-down`, which systemd runs when the machine does."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, Any
+
+from nodeagent import paths
+from nodeagent.commands.arguments import add_verb, seconds
+from nodeagent.commands.node import need_root
+from nodeagent.errors import Exit, RefusedError
+
+if TYPE_CHECKING:
+    from nodeagent.operations.drain import Drainer
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "drain", run, example="sudo nodeagent drain worker1")
+    parser.add_argument(
+        "node", nargs="?", metavar="NODE", help="on a server, any node; default: this one"
+    )
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument("--back", action="store_true", help="let the node have tasks again")
+    actions.add_argument(
+        "--force",
+        action="store_true",
+        help="drain it even if the new task of a service does not run",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        metavar="S",
+        default=300.0,
+        help="give up new tasks that do not run after S seconds, 3600 at most; default 300",
+    )
+    parser = add_verb(verbs, "going-down", run_going_down, example="systemctl poweroff")
+    parser.add_argument("--reboot", action="store_true", help="the machine comes back at once")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when it is drained or back, 3 when a service would be worse for it, 6 when late.
+
+    Raises RefusedError where nobody can drain this node.
+    """
+    need_root("drain")
+    from nodeagent.steps.drain import records
+
+    if arguments.timeout > records.LONGEST_MOVE_S:
+        raise RefusedError(f"--timeout is {records.LONGEST_MOVE_S} at most")
+    drainer = drainer_of(arguments.node)
+    _check(drainer)
+    if arguments.back:
+        return _bring_back(drainer)
+    request = drainer.ask(records.ASKED, int(arguments.timeout), is_forced=arguments.force)
+    answer = drainer.follow(request, say)
+    node = drainer.node
+    if answer.state == "done":
+        say(f"{answer.sentence}; to end that: sudo nodeagent drain --back {node}")
+        return Exit.OK
+    if answer.state == "stopped":
+        drainer.take_back()
+        say(f"{node} keeps its tasks: {answer.sentence}")
+        say(f"correct that; or: sudo nodeagent drain --force {node}")
+        return Exit.BLOCKED
+    say(f"{answer.sentence}; it goes on, unless: sudo nodeagent drain --back {node}")
+    return Exit.WAITING
+
+
+def drainer_of(node: str | None = None) -> Drainer:
+    """Return what speaks for a node, or for this one."""
+    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.model import short_name
+    from nodeagent.operations.drain import Drainer
+    from nodeagent.spec import spec
+
+    host = this_machine()
+    name = short_name(node) if node else host.network.hostname()
+    return Drainer(spec.load(paths.SPEC, spec.Spec), host, name)
+
+
+def _check(drainer: Drainer) -> None:
+    """Raise RefusedError unless a server would answer."""
+    from nodeagent.converge import pause
+
+    node, host = drainer.node, drainer.host
+    pause.refuse_if_paused(host.files)
+    if node != host.network.hostname() and not drainer.spec.is_server:
+        raise RefusedError(f"a worker can drain only itself: run this on {node}, or on a server")
+    if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
+        raise RefusedError("a classic Swarm moves no containers: start them elsewhere yourself")
+    if not drainer.has_able_server():
+        raise RefusedError("no server runs that can move tasks: see nodeagent status --cluster")
+    if not drainer.machine() and drainer.request() is None:
+        raise RefusedError(f"no node {node} runs in this cluster: see nodeagent status --cluster")
+
+
+def _bring_back(drainer: Drainer) -> int:
+    node = drainer.node
+    if drainer.request() is None:
+        say(f"nobody has asked nodeagent to drain {node}; if Docker was asked, on a server:")
+        print(f"docker node update --availability active {node}")
+        return Exit.OK
+    drainer.take_back()
+    if not drainer.wait_until_back():
+        say(f"waiting for a server to give {node} its availability back")
+        return Exit.WAITING
+    say(f"{node} has the availability that it had before")
+    return Exit.OK
+
+
+def run_going_down(arguments: argparse.Namespace) -> int:
+    """Return 0 when the tasks have moved, or the machine can wait for that no longer."""
+    need_root("going-down")
+    from nodeagent.operations import drain
+    from nodeagent.steps.drain import records
+
+    drainer = drainer_of()
+    request = drain.announce(drainer, records.REBOOT if arguments.reboot else records.SHUTDOWN)
+    if request is not None:
+        say(drainer.follow(request, say).sentence)
+    return Exit.OK
+
+
+def say(sentence: str) -> None:
+    print(sentence, flush=True)

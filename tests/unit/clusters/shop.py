@@ -1,0 +1,95 @@
+"""A ready cluster in memory with services, whose agents and Swarm take turns."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from nodeagent.converge.cycle import run_cycle
+from nodeagent.machine.model import SwarmNode
+from nodeagent.operations.drain import Drainer
+from nodeagent.steps import labels, members
+from nodeagent.steps.drain import step as drain
+from nodeagent.steps.drain.records import ASKED, Answer
+from tests.unit.branches import Apply, Killed
+from tests.unit.clusters.native import ready_cluster
+from tests.unit.fakes import Machine
+
+STEPS = [replace(step, requires=()) for step in (members.STEP, labels.STEP, drain.STEP)]
+
+
+class Shop:
+    """server11 to server13, worker21 and worker22."""
+
+    def __init__(self, apply: Apply | None = None) -> None:
+        self.world = ready_cluster(workers=2)
+        [self.swarm] = self.world.swarms.values()
+        self.orchestrator = self.swarm.orchestrator
+        self.apply = apply
+        self.sentences: dict[str, str] = {}  # the last one of each step on server11
+
+    def __getitem__(self, name: str) -> Machine:
+        return self.world.machines[name]
+
+    @property
+    def nodes(self) -> dict[str, SwarmNode]:
+        return {node.name: node for node in self["server12"].engine.swarm_nodes()}
+
+    def configure(self, *names: str, **keys: Any) -> None:
+        for name in names or self.world.machines:
+            self[name].spec = replace(self[name].spec, **keys)
+
+    def create(self, name: str, *places: str, **fields: object) -> None:
+        self.orchestrator.create(name, [self.nodes[place].id for place in places], **fields)
+
+    def places(self, service: str) -> list[str]:
+        names = {node.id: name for name, node in self.nodes.items()}
+        return sorted(names[id_] for id_ in self.orchestrator.running(service))
+
+    def spec(self, service: str) -> dict[str, Any]:
+        return self.orchestrator.services[service].spec
+
+    def update(self, service: str, spec: dict[str, Any]) -> None:
+        self["server12"].engine.swarm_update(self.orchestrator.services[service], spec)
+
+    def round(self, seconds: float = 1) -> None:
+        """Every agent that is up makes a round, the Swarm a step, and time passes."""
+        for machine in self.world.machines.values():
+            machine.clock.t += seconds
+            if not machine.consul_is_up:
+                continue
+            with contextlib.suppress(Killed):
+                cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, self.apply)
+                said = {result.name: result.sentence for result in cycle.results}
+                assert "bug" not in str(said), said
+                assert "still something" not in str(said), said
+                if machine.name == "server11":
+                    self.sentences = said
+        self.orchestrator.tick(list(self.nodes.values()))
+
+    def rounds(self, count: int = 12, seconds: float = 1) -> None:
+        for _ in range(count):
+            self.round(seconds)
+
+    def until(self, condition: Callable[[], object], seconds: float = 1) -> None:
+        for _ in range(200):
+            if condition():
+                return
+            self.round(seconds)
+        raise AssertionError(self.sentences)
+
+    def drainer(self, name: str) -> Drainer:
+        """What speaks for a node; the cluster makes a round whenever it waits."""
+        self[name].clock.on_wait = self.round
+        return Drainer(self[name].spec, self[name].host, name)
+
+    def drain(self, name: str, *, within_s: int = 300, is_forced: bool = False) -> Answer:
+        drainer = self.drainer(name)
+        return drainer.follow(drainer.ask(ASKED, within_s, is_forced=is_forced), lambda _: None)
+
+    def bring_back(self, name: str) -> None:
+        drainer = self.drainer(name)
+        drainer.take_back()
+        assert drainer.wait_until_back()

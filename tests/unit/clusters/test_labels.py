@@ -1,0 +1,106 @@
+"""Nodes have the labels of their specs, as far as the servers allow."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodeagent.converge.cycle import run_cycle
+from nodeagent.errors import SpecError
+from nodeagent.machine.model import Op
+from nodeagent.spec import metadata, spec
+from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.labels import GIVEN_LABEL
+from tests.unit.clusters.shop import STEPS, Shop
+from tests.unit.fakes import make_spec
+
+CLUSTER = "cluster: demo\nservers: 3\naddress: eth1\njoin: [10.10.0.11]\n"
+
+
+def labels_of(shop: Shop, name: str) -> dict[str, str]:
+    shop.rounds(3)
+    return {key: value for key, value in shop.nodes[name].labels.items() if key != GIVEN_LABEL}
+
+
+def notice_of(shop: Shop, name: str) -> str:
+    cycle = run_cycle(shop[name].spec, shop[name].host, STEPS, lambda _: None)
+    return "".join(result.notice for result in cycle.results)
+
+
+@pytest.mark.parametrize(
+    ("allowed", "has"),
+    [((), False), (("disk",), True), (("disk=ssd",), True), (("disk=hdd", "zone"), False)],
+)
+def test_servers_decide_what_a_worker_may_call_itself(allowed: tuple[str, ...], has: bool) -> None:
+    shop = Shop()
+    shop.configure(labels={"disk": "ssd"}, worker_labels=allowed)
+    shop.configure("worker21", worker_labels=("disk",))  # its own word counts for nothing
+    assert labels_of(shop, "server12") == {"disk": "ssd"}
+    assert labels_of(shop, "worker21") == ({"disk": "ssd"} if has else {})
+    refusal = "the label disk=ssd is not among the servers' worker_labels"
+    assert notice_of(shop, "worker21") == ("" if has else refusal)
+
+
+def test_labels_follow_the_spec_and_those_set_by_hand_stay() -> None:
+    shop = Shop()
+    by_hand = {"rack": "7", "zone": "mine"}
+    shop["server11"].engine.swarm_change(shop.nodes["worker21"].id, labels=by_hand)
+    shop.configure(worker_labels=("disk", "zone"))
+    shop.configure("worker21", labels={"disk": "ssd", "zone": "a"})
+    assert labels_of(shop, "worker21") == {**by_hand, "disk": "ssd"}
+    assert notice_of(shop, "worker21") == "the label zone stays as somebody has set it, not a"
+    shop.configure("worker21", labels={"disk": "hdd"})
+    assert labels_of(shop, "worker21") == {**by_hand, "disk": "hdd"}
+    shop.configure("worker21", labels=None)
+    shop.rounds(3)
+    assert (shop.nodes["worker21"].labels, notice_of(shop, "worker21")) == (by_hand, "")
+
+
+@pytest.mark.parametrize(
+    "told",
+    [
+        None,
+        "{",
+        '{"labels": {"nodeagent.drain": "x"}, "is_disposable": false}',
+        '{"labels": {"disk": ["x"]}, "is_disposable": false}',
+    ],
+)
+def test_a_label_stays_while_its_node_says_nothing_of_use(told: str | None) -> None:
+    shop = Shop()
+    shop.configure(labels={"disk": "ssd"}, worker_labels=("disk",))
+    shop.rounds(2)
+    before = shop.nodes["worker21"].labels
+    key = Keys("nodeagent/demo/").traits("worker21")
+    server = shop["server11"]
+    server.host.consul.transact(Op("delete", key) if told is None else Op("set", key, told))
+    run_cycle(server.spec, server.host, STEPS, lambda _: None)
+    assert shop.nodes["worker21"].labels == before != {}
+
+
+def test_a_cluster_file_allows_the_labels_that_it_gives() -> None:
+    text = CLUSTER + "labels: {zone: 'metadata:region', disk: ssd}\n"
+    assert spec.parse(text, "f", spec.Cluster).worker_labels == ("zone", "disk=ssd")
+    assert spec.parse(text + "worker_labels: []", "f", spec.Cluster).worker_labels == ()
+    assert spec.parse(text + "role: server", "f", spec.Spec).worker_labels == ()
+
+
+def test_a_label_can_be_the_machines_region() -> None:
+    asking = make_spec(labels={"zone": "metadata:region", "disk": "ssd"})
+    assert metadata.needs_metadata(asking)
+    known = metadata.known(asking, '{"region": "fra1", "private_address": ""}')
+    assert known.labels == {"zone": "fra1", "disk": "ssd"}
+
+
+@pytest.mark.parametrize(
+    ("labels", "hint"),
+    [
+        ("{gpu: true}", "put the value of gpu in quotes"),
+        ("{zone: 'metadata:zone'}", "did you mean metadata:region?"),
+        ("{nodeagent.drain: x}", "is no name for a label"),
+        ("{disk: two words}", "is no value for disk"),
+        ("[disk=ssd]", "such as disk: ssd"),
+    ],
+)
+def test_a_wrong_label_has_its_hint(labels: str, hint: str) -> None:
+    with pytest.raises(SpecError) as raised:
+        spec.parse(f"{CLUSTER}labels: {labels}", "f", spec.Cluster)
+    assert hint in raised.value.sentence
