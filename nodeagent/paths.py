@@ -123,6 +123,7 @@ UPDATE_TURN = STATE / "update-turn"  # which turn it is to make use of
 UPDATE_ASKED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
 WENT_DOWN = STATE / "went-down"  # the boot at whose end this node asked to be drained
 TRAITS_TOLD = STATE / "traits-told"  # the servers may know labels of this node: steps/labels.py
+ADOPTED = STATE / "adopted.json"  # its Engine was in its Swarm before: see steps/adoption.py
 COLD = STATE / "cold"  # what `recover` copied or set aside, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see steps/backups/shelf.py
 BACKUP_WORK = STATE / "backup-work"  # while one is taken
@@ -221,12 +222,25 @@ CLASSIC_MANAGER_PORT = 4000  # where managers take the Docker API for the whole 
 SWARM_MANAGER_PORT = 2377
 VXLAN_PORT = 4789  # UDP: what containers on an overlay network send to other machines
 ENGINE_GOSSIP_PORT = 7946  # TCP and UDP
-# These are Consul's defaults: https://developer.hashicorp.com/consul/docs/install/ports
-CONSUL_RPC_PORT = 8300  # servers' own: raft, and the requests that other agents pass on
-CONSUL_GOSSIP_PORT = 8301  # TCP and UDP, on every node
-CONSUL_HTTP_PORT = 8500
-CONSUL_GRPC_TLS_PORT = 8503  # on servers since 1.14
-CONSUL_DNS_PORT = 8600
+
+
+def _consul_port_offset() -> int:
+    """Return `consul.port_offset` of the spec, which only root can read: `install` copies it."""
+    try:
+        return int(CONSUL_OFFSET_FILE.read_text("ascii"))
+    except (OSError, ValueError):
+        return 0
+
+
+CONSUL_OFFSET_FILE = PROGRAM / "consul-port-offset"
+CONSUL_OFFSET = _consul_port_offset()
+# Added to Consul's defaults: https://developer.hashicorp.com/consul/docs/install/ports
+CONSUL_RPC_PORT = 8300 + CONSUL_OFFSET  # servers' own: raft, and the requests that others pass on
+CONSUL_GOSSIP_PORT = 8301 + CONSUL_OFFSET  # TCP and UDP, on every node
+CONSUL_HTTP_PORT = 8500 + CONSUL_OFFSET
+CONSUL_GRPC_TLS_PORT = 8503 + CONSUL_OFFSET  # on servers since 1.14
+CONSUL_DNS_PORT = 8600 + CONSUL_OFFSET
+CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
 FILES_PORT = 8310  # where servers give new machines the program and Consul's image
 
 

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 #: the lab's files but test_cluster.py, and elsewhere what is marked `full`.
 SECONDS: Mapping[str, int] = {
     "lab/test_addresses.py": 300,
+    "lab/test_adopt.py": 700,
     "lab/test_all_at_once.py": 200,
     "lab/test_attacks.py": 250,
     "lab/test_backups.py": 450,

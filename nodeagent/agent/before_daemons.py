@@ -58,6 +58,7 @@ _IN_STATE = (  # below paths.STATE
     paths.UPDATE_TURN,
     paths.UPDATE_ASKED,
     paths.WENT_DOWN,
+    paths.ADOPTED,
 )
 _IN_DATA_ROOT = ("swarm", "engine-id")  # of the Engine
 _IN_ETC = (paths.ENGINE_KEY, paths.ENGINE_CERTIFICATE, paths.ENGINE_ENVIRONMENT, paths.DISKS)

@@ -11,9 +11,8 @@ from nodeagent import paths
 from nodeagent.converge.changes import RunBeside
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.operations import drain
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.drain import records
+from nodeagent.steps.drain import asking, records
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +34,7 @@ AT_SHUTDOWN = RunBeside(
         "RemainAfterExit=yes",
         f"After={paths.ENGINE_UNIT} {paths.CONSUL_UNIT} {paths.DNS_UNIT} containerd.service",
         'ExecStop=-/bin/sh -c "{}"'.format(_AT_STOP.replace('"', '\\"')),
-        f"TimeoutStopSec={drain.GOING_DOWN_S + drain.ENDING_S + 10}",
+        f"TimeoutStopSec={asking.GOING_DOWN_S + asking.ENDING_S + 10}",
     ),
 )
 
@@ -82,11 +81,11 @@ class Farewell:
             return False
         if notice == self._notice:
             return True
-        drainer = drain.Drainer(self._spec, self.host, self.host.network.hostname())
+        drainer = asking.Drainer(self._spec, self.host, self.host.network.hostname())
         try:
             if notice:
                 log.warning("the provider takes this machine away: %s", notice)
-                drain.announce(drainer, records.NOTICE)
+                asking.announce(drainer, records.NOTICE)
             elif (request := drainer.request()) and request.why == records.NOTICE:
                 log.info("the provider has taken back its notice")
                 drainer.take_back()

@@ -9,11 +9,14 @@ from __future__ import annotations
 import argparse
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.backup import open_source
 from nodeagent.errors import Exit, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.operations.bootstrap import Bootstrap
 
 
 def add_to(verbs: Any) -> None:
@@ -48,22 +51,11 @@ def run(arguments: argparse.Namespace) -> int:
     Raises UsageError for a name or a list of machines that cannot be used, and what
     `Bootstrap.run` raises.
     """
-    from nodeagent.machine.adapters.clock import SystemClock
-    from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.machine.adapters.input_file import decode, name_of, read
-    from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.machine.adapters.ssh import SshClient
-    from nodeagent.machine.adapters.web import WebFetcher
     from nodeagent.operations import cluster_files, machines
-    from nodeagent.operations.bootstrap import Bootstrap, Order
-    from nodeagent.spec.kinds import NAME
+    from nodeagent.operations.bootstrap import Order
 
-    if NAME.fault(arguments.name) is not None:
-        raise UsageError(f"{arguments.name!r} cannot name a cluster; allowed: {NAME.expected}")
-    try:
-        text = decode(read(arguments.machines))
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"{name_of(arguments.machines)} cannot be read: {error}") from error
+    check_name(arguments.name)
+    text = read_list(arguments.machines)
     servers = [name for name in arguments.servers.split(",") if name]
     targets = machines.parse(text, servers)
     program = arguments.program or running_file()
@@ -72,6 +64,41 @@ def run(arguments: argparse.Namespace) -> int:
         secrets_file = Path(arguments.name, cluster_files.SECRETS)
         source = open_source(arguments.restore, arguments.name, secrets_file)
     order = Order(arguments.name, targets, program, arguments.may_be_open, source)
+    written_files = make_bootstrap(order.directory).run(order)
+    user_data = " and ".join(str(file) for file in written_files)
+    print(
+        f"All {len(targets)} nodes are ready. User-data for more: {user_data}"
+        f"\nKeep {order.directory / cluster_files.SECRETS} safe: it is the cluster's key."
+    )
+    return Exit.OK
+
+
+def check_name(name: str) -> None:
+    """Raise UsageError unless a cluster can have this name."""
+    from nodeagent.spec.kinds import NAME
+
+    if NAME.fault(name) is not None:
+        raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
+
+
+def read_list(file: Path) -> str:
+    """Return the text of a list of machines; raises UsageError."""
+    from nodeagent.machine.adapters.input_file import decode, name_of, read
+
+    try:
+        return decode(read(file))
+    except (OSError, UnicodeDecodeError) as error:
+        raise UsageError(f"{name_of(file)} cannot be read: {error}") from error
+
+
+def make_bootstrap(directory: Path) -> Bootstrap:
+    """Return what reaches machines from here, and make the cluster's directory for their keys."""
+    from nodeagent.machine.adapters.clock import SystemClock
+    from nodeagent.machine.adapters.files import LocalFiles
+    from nodeagent.machine.adapters.pki import LocalPki
+    from nodeagent.machine.adapters.ssh import SshClient
+    from nodeagent.machine.adapters.web import WebFetcher
+    from nodeagent.operations.bootstrap import Bootstrap
 
     def say(line: str) -> None:
         # In one write: several machines are worked on at once, and print would split a line.
@@ -79,23 +106,15 @@ def run(arguments: argparse.Namespace) -> int:
         sys.stdout.flush()
 
     files = LocalFiles()
-    files.make_private_directory(order.directory)
-    shell = SshClient(order.directory / "known_hosts")
-    bootstrap = Bootstrap(
-        shell=shell,
+    files.make_private_directory(directory)
+    return Bootstrap(
+        shell=SshClient(directory / "known_hosts"),
         files=files,
         web=WebFetcher(),
         pki=LocalPki(),
         clock=SystemClock(),
         say=say,
     )
-    written_files = bootstrap.run(order)
-    user_data = " and ".join(str(file) for file in written_files)
-    print(
-        f"All {len(targets)} nodes are ready. User-data for more: {user_data}"
-        f"\nKeep {order.directory / cluster_files.SECRETS} safe: it is the cluster's key."
-    )
-    return Exit.OK
 
 
 def running_file() -> Path:

@@ -1,4 +1,4 @@
-"""The verbs `drain`, and `going-down`, which systemd runs when the machine does."""
+"""The verb `drain`: a node's tasks move to others without a gap, or it gets tasks again."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from nodeagent.commands.node import need_root
 from nodeagent.errors import Exit, RefusedError
 
 if TYPE_CHECKING:
-    from nodeagent.operations.drain import Drainer
+    from nodeagent.steps.drain.asking import Drainer
 
 
 def add_to(verbs: Any) -> None:
@@ -33,8 +33,6 @@ def add_to(verbs: Any) -> None:
         default=300.0,
         help="give up new tasks that do not run after S seconds, 3600 at most; default 300",
     )
-    parser = add_verb(verbs, "going-down", run_going_down, example="systemctl poweroff")
-    parser.add_argument("--reboot", action="store_true", help="the machine comes back at once")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -70,8 +68,8 @@ def drainer_of(node: str | None = None) -> Drainer:
     """Return what speaks for a node, or for this one."""
     from nodeagent.machine.adapters.node import this_machine
     from nodeagent.machine.model import short_name
-    from nodeagent.operations.drain import Drainer
     from nodeagent.spec import spec
+    from nodeagent.steps.drain.asking import Drainer
 
     host = this_machine()
     name = short_name(node) if node else host.network.hostname()
@@ -105,19 +103,6 @@ def _bring_back(drainer: Drainer) -> int:
         say(f"waiting for a server to give {node} its availability back")
         return Exit.WAITING
     say(f"{node} has the availability that it had before")
-    return Exit.OK
-
-
-def run_going_down(arguments: argparse.Namespace) -> int:
-    """Return 0 when the tasks have moved, or the machine can wait for that no longer."""
-    need_root("going-down")
-    from nodeagent.operations import drain
-    from nodeagent.steps.drain import records
-
-    drainer = drainer_of()
-    request = drain.announce(drainer, records.REBOOT if arguments.reboot else records.SHUTDOWN)
-    if request is not None:
-        say(drainer.follow(request, say).sentence)
     return Exit.OK
 
 

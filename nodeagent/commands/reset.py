@@ -1,7 +1,7 @@
 """The verb `reset`: remove nodeagent from this machine, and give the owner's files back.
 
-A node has to leave its cluster first (`leave`), unless `--force` is given. The work is done in
-`operations/reset.py`.
+A node has to leave its cluster first (`leave`), unless `--force` is given or it was adopted. The
+work is done in `operations/reset.py`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import argparse
 from typing import Any
 
 from nodeagent import paths
+from nodeagent.commands.adopt import let_go
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.node import exit_code, need_root
 from nodeagent.errors import RefusedError
@@ -44,15 +45,21 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.node import this_machine
     from nodeagent.operations import reset
+    from nodeagent.operations.adoption.here import Autolock
 
     host = this_machine()
     pause.refuse_if_paused(host.files)
+    lock = Autolock(host)
+    if reset.is_adopted(host):
+        reset.check(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
+        lock = Autolock.of(host)
+        let_go(lock)
     with host.files.try_lock(paths.ALIVE) as is_ours:
         if not is_ours:
             hint = "systemctl disable --now nodeagent"
             raise RefusedError(f"the agent is running and would create it all again: {hint}")
         reset.check(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
-        cycle = reset.reset(host, lambda _result: None)
+        cycle = reset.reset(host, lambda _result: lock.open())
     for result in cycle.results:
         print(f"{result.name}: {result.sentence}")
     return exit_code(cycle)

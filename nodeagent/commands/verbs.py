@@ -40,6 +40,7 @@ VERBS = {
     "backup": Verb("backup", "list the cluster's backups, take one, or get something out of one"),
     "install": Verb("install", "put the program, its units and a spec in place"),
     "bootstrap": Verb("bootstrap", "create a cluster from existing machines, over SSH"),
+    "adopt": Verb("adopt", "make a cluster of a Swarm that runs, without disturbing it"),
     "bake": Verb(
         "image", "install what a cluster's nodes share on a machine that becomes an image"
     ),
@@ -67,6 +68,6 @@ VERBS = {
         "backup_here", "restore the cluster on this new server; the agent runs it"
     ),
     "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
-    "going-down": Verb("drain", "move this node's tasks at its shutdown; systemd runs it"),
+    "going-down": Verb("going_down", "move this node's tasks at its shutdown; systemd runs it"),
     "mend-rows": Verb("mend_rows", "put back rows that overlay networks lose; the agent runs it"),
 }

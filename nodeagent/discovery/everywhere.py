@@ -117,8 +117,9 @@ class Publisher:
         if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
             return True  # a call would start an Engine that somebody has stopped
         self.settle()
-        if self.host.engine.swarm_services(MOVE_LABEL):  # the step `drain` has to see to them
-            self.wake()
+        marked = self.host.engine.swarm_services(MOVE_LABEL)
+        if any(service.update.startswith("rollback") for service in marked):
+            self.wake()  # the step `drain` has the version that its owner wants back
         now = self.host.clock.monotonic()
         if now - self._nodes_seen_at < NODES_S:
             return False

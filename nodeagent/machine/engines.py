@@ -15,6 +15,7 @@ from pathlib import Path
 from threading import Event
 from typing import Protocol
 
+from nodeagent.errors import Secret
 from nodeagent.machine.containers import RunningContainer
 from nodeagent.machine.model import (
     Callback,
@@ -76,6 +77,12 @@ class SwarmEngine(Protocol):
 
     def swarm_tokens(self) -> tuple[str, str]:
         """Return the join tokens for workers and for managers; managers only."""
+
+    def swarm_unlock_key(self) -> Secret:
+        """Return what a manager needs after a restart; empty without autolock. Managers only."""
+
+    def swarm_unlock(self, key: Secret) -> None:
+        """Give a locked manager that key."""
 
     def swarm_rotate_tokens(self) -> None:
         """Replace both join tokens, which makes the old ones useless; managers only."""

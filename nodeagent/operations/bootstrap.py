@@ -109,11 +109,16 @@ class Bootstrap:
         if order.source is not None:
             self._check_restoration(order.source, running_servers)
         if new_targets and running_servers:
-            self._join(new_targets, running_servers[0])
+            staged = self.files_from(running_servers[0], new_targets)
         elif new_targets:
-            self._begin(order, new_targets, facts)
-        self._at_once(self._wait_ready, order.targets)
+            cluster = self.cluster(order, new_cluster(order, facts))
+            staged = self.first_files(order, new_targets, cluster)
+        self.at_once(lambda target: self.install(target, staged[target.role]), new_targets)
+        self.at_once(self.wait_ready, order.targets)
+        return self.write_user_data(order)
 
+    def write_user_data(self, order: Order) -> list[Path]:
+        """Write the user-data that the first server makes, and return its files."""
         user_data: dict[Path, str] = {}
         for role in ("server", "worker"):
             file = order.directory / f"{role}.yaml"
@@ -123,7 +128,7 @@ class Bootstrap:
         self.say(f"ports: {ports.sentence(spec.parse(node_yaml, str(file), Spec).ports)}")
         return list(user_data)
 
-    def _at_once(self, do: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
+    def at_once(self, do: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
         """Do it with all machines at the same time; return the results in the targets' order."""
         with ThreadPoolExecutor(MOST_AT_ONCE) as pool:
             return list(pool.map(do, targets))
@@ -144,7 +149,7 @@ class Bootstrap:
             except AnotherKey as error:
                 strangers.append(error)
 
-        self._at_once(look, targets)
+        self.at_once(look, targets)
         if strangers:
             raise AnotherKey(
                 ", ".join(stranger.target for stranger in strangers),
@@ -159,7 +164,7 @@ class Bootstrap:
         is_first_attempt = True
         while True:
             try:
-                output = self._ask(target)
+                output = self.ask(target, machines.LOOK, target.address)
                 return machines.read_answer(target.name, output)
             except NotReached as error:
                 patience_s = PATIENCE_S
@@ -173,13 +178,12 @@ class Bootstrap:
             is_first_attempt = False
             self.clock.wait(PAUSE_S)
 
-    def _ask(self, target: Target) -> str:
-        """Have a machine say what it is; tell which key is trusted if none was known."""
+    def ask(self, target: Target, script: str, *arguments: str) -> str:
+        """Return what a script in Python prints there; tell of a key that is new."""
         was_known = self.shell.known_key(target.ssh) != ""
-        look = machines.LOOK.encode()
         try:
             return self.shell.run(
-                target.ssh, 'python3 - "$1"', target.address, stdin=look, timeout_s=COMMAND_S
+                target.ssh, 'python3 - "$@"', *arguments, stdin=script.encode(), timeout_s=COMMAND_S
             )
         finally:
             key = "" if was_known else self.shell.known_key(target.ssh)
@@ -191,11 +195,11 @@ class Bootstrap:
         for target in order.targets:
             _check_machine(target, facts[target.name], order.name)
         for target in order.targets:
-            _check_processor(target, facts[target.name], order.program)
+            check_processor(target.name, facts[target.name].processor, order.program)
         if order.may_be_open:
             return
         new_targets = _without_cluster(order.targets, facts)
-        are_open = self._at_once(self._is_open, new_targets)
+        are_open = self.at_once(self._is_open, new_targets)
         open_names = []
         for target, is_open in zip(new_targets, are_open, strict=True):
             if is_open:
@@ -225,21 +229,20 @@ class Bootstrap:
 
     # -- how they become nodes
 
-    def _join(self, targets: Sequence[Target], server: Target) -> None:
-        """Add machines to a running cluster, by the user-data that one of its servers makes."""
+    def files_from(self, server: Target, targets: Sequence[Target]) -> FilesByRole:
+        """Return what adds machines to a running cluster: the user-data that a server makes."""
         staged: FilesByRole = {}
         roles = {target.role for target in targets}
         for role in sorted(roles):
             user_data = self._user_data(server, role)
             staged[role] = _files_of(user_data, server)
-        self._install(targets, staged)
+        return staged
 
-    def _begin(self, order: Order, targets: Sequence[Target], facts: FactsByName) -> None:
-        """Make the cluster's first nodes, with keys of its own.
+    def first_files(self, order: Order, targets: Sequence[Target], cluster: Cluster) -> FilesByRole:
+        """Return what makes a cluster's first nodes, and send its first server the program.
 
         Keys that an interrupted call has made are used again.
         """
-        cluster = self._cluster(order, facts)
         keys = None
         server = next(target for target in targets if target.role == "server")
         if order.source is not None:
@@ -263,13 +266,13 @@ class Bootstrap:
                 now = self.clock.now()
                 secrets_json = userdata.secrets_text(cluster, role, keys, self.pki, now)
             staged[role] = userdata.staged_files(cluster, role, secrets_json)
-        self._install(targets, staged)
+        return staged
 
-    def _cluster(self, order: Order, facts: FactsByName) -> Cluster:
-        """Return the new cluster: as its owner's file says, and else as these machines are."""
+    def cluster(self, order: Order, found: Cluster) -> Cluster:
+        """Return the new cluster: as its owner's file says, and else as it was `found`."""
         file = order.directory / "cluster.yaml"
         owners_text = self.files.read(file) or ""
-        defaults = spec.dump(new_cluster(order, facts))
+        defaults = spec.dump(found)
         if order.source is not None:
             defaults = _as_it_was(order.source, defaults)
         text = completed(owners_text, defaults)
@@ -293,19 +296,13 @@ class Bootstrap:
         content = file.read_bytes()
         self.shell.run(server.ssh, KEEP, str(place), digest, stdin=content, timeout_s=PATIENCE_S)
 
-    def _install(self, targets: Sequence[Target], staged: FilesByRole) -> None:
-        """Make nodes of these machines, each with the files of its role."""
-        bundles = {role: bundle(files) for role, files in staged.items()}
+    def install(self, target: Target, files: Iterable[StagedFile]) -> None:
+        """Make a node of a machine, by these files."""
+        self.say(f"{target.name}: install nodeagent as a {target.role}")
+        content = bundle(files).reveal().encode("latin-1")
+        self.shell.run(target.ssh, INSTALL, stdin=content, timeout_s=INSTALL_S)
 
-        def install(target: Target) -> None:
-            self.say(f"{target.name}: install nodeagent as a {target.role}")
-            archive = bundles[target.role].reveal()
-            content = archive.encode("latin-1")
-            self.shell.run(target.ssh, INSTALL, stdin=content, timeout_s=INSTALL_S)
-
-        self._at_once(install, targets)
-
-    def _wait_ready(self, target: Target) -> None:
+    def wait_ready(self, target: Target) -> None:
         """Return when the node is ready; raises HostError after PATIENCE_S."""
         clock = self.clock
         end_s = clock.monotonic() + PATIENCE_S
@@ -381,12 +378,12 @@ def _check_machine(target: Target, facts: MachineFacts, cluster: str) -> None:
         )
 
 
-def _check_processor(target: Target, facts: MachineFacts, program: Path) -> None:
+def check_processor(name: str, processor: str, program: Path) -> None:
     """A release has a file for each kind of processor, which its name ends in."""
     built_for = re.search(r"-(x86_64|aarch64)\.pyz$", program.name)
-    if built_for and facts.processor != built_for[1]:
+    if built_for and processor != built_for[1]:
         raise RefusedError(
-            f"{target.name} has another kind of processor ({facts.processor}) than {program.name} "
+            f"{name} has another kind of processor ({processor}) than {program.name} "
             "is for: name its file with --program"
         )
 

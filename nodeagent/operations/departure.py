@@ -189,7 +189,7 @@ def start_consul(state: DepartureState, way_out: str = "") -> Plan | None:
     unit = state.consul_unit
     if unit.enabled == "enabled" and unit.active == "inactive":
         return change(StartUnit(paths.CONSUL_UNIT))
-    return wait(f"Consul to answer on 127.0.0.1:8500{way_out}")
+    return wait(f"Consul to answer on {paths.CONSUL_HTTP}{way_out}")
 
 
 def deregister_services(state: DepartureState) -> Plan | None:

@@ -21,11 +21,11 @@ from nodeagent.converge.plan import Step
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.operations.drain import Drainer
 from nodeagent.spec.secrets import ServerSecrets, load
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import consul_config, engine, swarm_nodes, swarm_record
 from nodeagent.steps.classic import membership, port
+from nodeagent.steps.drain.asking import Drainer
 from nodeagent.steps.identity import former_name, recorded_role
 
 # Files about a cluster that this node is in no more, beside its record.
@@ -34,6 +34,7 @@ CLUSTER_FILES = (
     paths.NODE_TOKEN,
     paths.ENGINE_REQUEST,
     paths.ENGINE_SIGNED,
+    paths.ADOPTED,
 )
 
 # What the System Engine runs for a cluster.

@@ -43,6 +43,13 @@ TCP_PORTS = (
 UDP_PORTS = (paths.VXLAN_PORT, paths.ENGINE_GOSSIP_PORT, paths.CONSUL_GOSSIP_PORT)
 
 
+def _on_node(node: Spec, port: int) -> int:
+    """Return one of these as it will be: this process has started before the spec was installed."""
+    if port not in (paths.CONSUL_RPC_PORT, paths.CONSUL_GOSSIP_PORT):
+        return port
+    return port - paths.CONSUL_OFFSET + (node.consul.port_offset or 0)
+
+
 def openings(node: Spec, host: Host) -> list[Change]:
     """Return what is to be done, before a new node first starts, for others to reach it.
 
@@ -55,6 +62,8 @@ def openings(node: Spec, host: Host) -> list[Change]:
         return []
     owners_rules = host.files.read(RULES) or ""
     gossip_ports = rf"\b({paths.ENGINE_GOSSIP_PORT}|{paths.CONSUL_GOSSIP_PORT})\b"
+    if host.files.exists(paths.ADOPTED):  # its owner has thought of the Swarm, and not of Consul
+        gossip_ports = rf"\b{_on_node(node, paths.CONSUL_GOSSIP_PORT)}\b"
     allows_gossip = re.search(gossip_ports, owners_rules)
     # With a record, a run was killed after it had added some: ufw adds none twice.
     if allows_gossip and not host.files.exists(RECORD):
@@ -66,7 +75,7 @@ def openings(node: Spec, host: Host) -> list[Change]:
     except (HostError, SpecError):
         return []
     network = _network_of(address, interfaces)
-    rules = _rules(network)
+    rules = _rules(node, network)
     record = "".join(f"{rule}\n" for rule in rules)
     changes: list[Change] = [WriteFile(RECORD, record, 0o600)]
     for rule in rules:
@@ -80,10 +89,10 @@ def _network_of(address: str, interfaces: Interfaces) -> IPv4Network:
     return next(entry.network for entry in entries if str(entry.ip) == address)
 
 
-def _rules(network: IPv4Network) -> list[str]:
+def _rules(node: Spec, network: IPv4Network) -> list[str]:
     """Return what ufw is told, for a cluster in this network; see ufw(8)."""
-    tcp_ports = ",".join(str(port) for port in TCP_PORTS)
-    udp_ports = ",".join(str(port) for port in UDP_PORTS)
+    tcp_ports = ",".join(str(_on_node(node, port)) for port in TCP_PORTS)
+    udp_ports = ",".join(str(_on_node(node, port)) for port in UDP_PORTS)
     return [
         f"allow proto tcp from {network} to any port {tcp_ports}",
         f"allow proto udp from {network} to any port {udp_ports}",

@@ -150,6 +150,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.UPDATES,
             paths.UPDATE_TURN,
             paths.UPDATE_ASKED,
+            paths.ADOPTED,
             paths.WENT_DOWN,
             paths.TRAITS_TOLD,
             paths.PAUSED,

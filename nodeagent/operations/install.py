@@ -259,7 +259,7 @@ def plan(
     for either, what is installed stays.
     """
     changes = [*_program_files(host, program), *_data_files(host)]
-    changes += _consul_drop_in(host, wanted_spec)
+    changes += _consul_files(host, wanted_spec)
     has_spec = wanted_spec is not None or host.files.exists(paths.SPEC)
     spec_directory = paths.SPEC.parent
     if wanted_spec is not None and not host.files.exists(spec_directory):
@@ -287,8 +287,8 @@ def plan(
     return tuple(changes)
 
 
-def _consul_drop_in(host: Host, wanted_spec: str | None) -> Iterator[Change]:
-    """Have systemd read what Consul needs together with its new unit.
+def _consul_files(host: Host, wanted_spec: str | None) -> Iterator[Change]:
+    """Note a new node's ports, and have systemd read what Consul needs together with its new unit.
 
     What that denies to a running Consul, systemd gives back only when it is restarted.
     """
@@ -297,6 +297,11 @@ def _consul_drop_in(host: Host, wanted_spec: str | None) -> Iterator[Change]:
         node = spec.parse(text or "", str(paths.SPEC), Spec)
     except SpecError:  # the agent says so
         return
+    offset = f"{node.consul.port_offset}\n" if node.consul.port_offset else None
+    is_new = not host.files.exists(paths.SWARM_MODE)
+    if is_new and host.files.read(paths.CONSUL_OFFSET_FILE) != offset:
+        file = paths.CONSUL_OFFSET_FILE
+        yield WriteFile(file, offset, 0o644) if offset else RemoveFile(file)
     write = consul_metadata.due_write(node, consul_metadata.observe(host))
     if write is not None:
         yield write

@@ -67,6 +67,18 @@ class MachineFacts:
 
 
 def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
+    """Read the machines of a new cluster, as `parse_lines` does, and count its servers."""
+    targets = parse_lines(text, servers)
+    count = sum(target.role == "server" for target in targets)
+    if not 1 <= count <= 9:
+        raise UsageError(
+            f"{count} of these machines would be servers, and a cluster has 1 to 9, best 3: name "
+            "them with --servers, or have `server` in their names"
+        )
+    return targets
+
+
+def parse_lines(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
     """Read a list of machines; raises UsageError, with what is wrong in it.
 
     Each line has a name, the address to log in and, if that is another one, the address in the
@@ -90,12 +102,6 @@ def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
         raise UsageError(f"the list has no {', '.join(unknown)}")
     if not targets:
         raise UsageError("the list of machines is empty")
-    count = sum(target.role == "server" for target in targets.values())
-    if not 1 <= count <= 9:
-        raise UsageError(
-            f"{count} of these machines would be servers, and a cluster has 1 to 9, best 3: name "
-            "them with --servers, or have `server` in their names"
-        )
     return tuple(targets.values())
 
 

@@ -69,7 +69,7 @@ def diff(spec: Spec, state: RecoveryState, request: Request) -> Plan:
     if state.raft is None and state.damage and "raft" not in state.copies:
         return _replace_database(spec, state, request)
     if state.raft is None:
-        return wait("Consul to answer on 127.0.0.1:8500")
+        return wait(f"Consul to answer on {paths.CONSUL_HTTP}")
     if request.rejoin:
         return _rejoin(spec, state, request)
     if state.leader:

@@ -68,7 +68,7 @@ def losses(host: Host) -> dict[str, str]:
     that allow the loss.
     """
     options = {}
-    if host.files.exists(paths.IDENTITY):
+    if host.files.exists(paths.IDENTITY) and not is_adopted(host):
         reason = "this node is in its cluster, which would still count on it: nodeagent leave"
         options[reason] = "--force"
     if host.files.names(paths.COLD):
@@ -148,9 +148,14 @@ def from_engines(host: Host) -> list[Change]:
 
 def _is_in_the_clusters_swarm(host: Host) -> bool:
     info = host.engine.info()
-    if info is None or info.swarm.state == "inactive":
+    if info is None or info.swarm.state == "inactive" or is_adopted(host):
         return False
     return departure_state.is_registered(host, info.swarm)
+
+
+def is_adopted(host: Host) -> bool:
+    """Whether the Engine was in its Swarm before nodeagent came, and is to stay there."""
+    return host.files.exists(paths.ADOPTED)
 
 
 def _images(host: Host) -> list[Change]:
@@ -189,6 +194,8 @@ def _own_files(host: Host) -> list[Change]:
         RemoveTree(mode.data_root(host) / BESIDE),
         RemoveTree(paths.ENGINE_KEY.parent / BESIDE),
     ]
+    # Before the record of an adoption goes: by these, a second run would leave the owner's Swarm.
+    changes.append(RemoveTree(paths.CONSUL_DATA))
     changes += [RemoveTree(path) for path in _TREES]
     changes += [RemoveEmpty(path) for path in _DIRECTORIES]
 

@@ -93,6 +93,12 @@ class Consul:
         "from the registry",
         None,
     )
+    port_offset: int | None = _key(
+        kinds.integer(1000, 9999),
+        "added to all of Consul's ports, where another Consul has the usual ones; the same on all "
+        "nodes, from their installation on",
+        None,
+    )
     certificate_lifetime: str = _key(
         kinds.DURATION, "how long a server's certificate is valid; renewed at half of it", "30d"
     )

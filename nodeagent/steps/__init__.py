@@ -22,20 +22,21 @@ from nodeagent.steps import (
     services,
     swarm,
 )
+from nodeagent.steps.adoption import deferred
 from nodeagent.steps.classic import port, signing
 from nodeagent.steps.drain import step as drain
 from nodeagent.steps.updates import step as updates
 
 STEPS: tuple[Step, ...] = (
     identity.STEP,
-    kernel.STEP,
+    deferred(kernel.STEP),
     secrets.STEP,
-    dns.STEP,
+    deferred(dns.STEP),
     consul.STEP,
     port.STEP,
-    engine.STEP,
+    deferred(engine.STEP, engine.as_found),
     quorum.STEP,
-    guard.STEP,
+    deferred(guard.STEP),
     ports.STEP,
     access.STEP,
     signing.STEP,
@@ -44,6 +45,6 @@ STEPS: tuple[Step, ...] = (
     members.STEP,
     labels.STEP,
     drain.STEP,
-    restart.STEP,
+    deferred(restart.STEP),
     updates.STEP,
 )

@@ -258,7 +258,7 @@ def _outlast_hang(spec: Spec, state: ConsulState) -> Plan:
         is_ours = _is_running(state.container)
         cure = RestartContainer(CONTAINER, reason)
     if not is_ours:
-        return wait("an answer from what listens on 127.0.0.1:8500")
+        return wait(f"an answer from what listens on {paths.CONSUL_HTTP}")
     return outlast(
         paths.CONSUL_HUNG,
         noted=state.hung_since,
@@ -520,7 +520,7 @@ def _answers(spec: Spec, state: ConsulState) -> Plan:
     """Wait until Consul answers, and bring it what it takes over by a reload."""
     agent = state.agent
     if agent is None:
-        return wait("Consul to answer on 127.0.0.1:8500")
+        return wait(f"Consul to answer on {paths.CONSUL_HTTP}")
     if not _is_this_node(spec, state, agent):
         return _another_consul(spec, state, agent)
     recursors = consul_config.recursors(state, agent.version)

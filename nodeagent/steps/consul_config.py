@@ -57,7 +57,7 @@ def render(spec: Spec, address: str, hostname: str, *, answers_names: bool = Fal
         "bind_addr": address,
         "advertise_addr": address,
         "client_addr": "127.0.0.1",
-        "ports": {"serf_wan": -1},  # one datacenter; a port that nobody needs
+        "ports": _ports(spec),
         "data_dir": "/consul/data" if in_container else str(paths.CONSUL_DATA),
         "retry_join": [entry for entry in others if not is_name(entry)],
         "retry_interval": CLOUD_INTERVAL if asks_cloud(spec) else JOIN_INTERVAL,
@@ -83,6 +83,21 @@ def render(spec: Spec, address: str, hostname: str, *, answers_names: bool = Fal
     if consul_versions.requested(spec.consul) == (1, 21) and spec.swarm.mode != "native":
         config[_ALLOWS_COLONS] = True
     return as_json(config)
+
+
+def _ports(spec: Spec) -> dict[str, int]:
+    ports = {"serf_wan": -1}  # one datacenter; a port that nobody needs
+    if not paths.CONSUL_OFFSET:
+        return ports
+    ports |= {
+        "server": paths.CONSUL_RPC_PORT,
+        "serf_lan": paths.CONSUL_GOSSIP_PORT,
+        "http": paths.CONSUL_HTTP_PORT,
+        "dns": paths.CONSUL_DNS_PORT,
+    }
+    if spec.is_server and (consul_versions.requested(spec.consul) or (1, 14)) >= (1, 14):
+        ports["grpc_tls"] = paths.CONSUL_GRPC_TLS_PORT
+    return ports
 
 
 def _security(directory: str) -> dict[str, Any]:

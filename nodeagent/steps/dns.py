@@ -133,6 +133,8 @@ def diff(spec: Spec, state: DnsState) -> Plan:
     environment = f'PEERS="{" ".join(state.peers)}"\n'
     if state.is_resolved:
         environment += f"DOMAIN={spec.domain}\n"
+    if paths.CONSUL_OFFSET:
+        environment += f"PORT={paths.CONSUL_DNS_PORT}\n"
     if state.environment != environment:
         return change(WriteFile(paths.DNS_ENVIRONMENT, environment, 0o600))
     start = units.runs(paths.DNS_UNIT, state.unit, state.journal)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from nodeagent import paths
 from nodeagent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit, WriteFile
-from nodeagent.converge.plan import Plan, Step, block, change, done
+from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.machine import engine_program
 from nodeagent.spec import engine_limits, engine_options
 from nodeagent.spec.engine_options import Options, Record
@@ -126,6 +126,22 @@ def _merge(spec: Spec, state: EngineState, record: Record) -> Options | Plan:
     if refusal:
         return block(refusal, fix=fix)
     return merged.options
+
+
+def as_found(spec: Spec, state: EngineState) -> Plan:
+    """Say which options an adopted Engine goes without."""
+    if state.info is None:
+        return wait("docker.service to answer on its socket")
+    summary = f"Docker Engine {state.info.version}, as found"
+    try:
+        merged = _merge(spec, state, Record.parse(None))
+        present = state.file_options
+    except ValueError:
+        return done(summary)
+    if isinstance(merged, Plan):
+        return done(f"{summary}; it cannot have the spec's options: {merged.blocked}")
+    names = ", ".join(name for name, value in sorted(merged.items()) if present.get(name) != value)
+    return done(f"{summary}; later: {names}" if names else summary)
 
 
 def undo(_spec: Spec, state: EngineState) -> Plan:

@@ -393,6 +393,12 @@ def _no_place(state: IdentityState) -> Plan | None:
 def _keep_record(spec: Spec, state: IdentityState, recorded: Record | None) -> Plan:
     """Write or update this node's record; block for what a running node cannot change."""
     record = state.wanted(spec)
+    if (spec.consul.port_offset or 0) != paths.CONSUL_OFFSET:
+        offset = paths.CONSUL_OFFSET or "no value"
+        return block(
+            f"this node was installed with {offset} for consul.port_offset",
+            fix=f"put that back in {paths.SPEC}" if state.is_formed else "nodeagent install",
+        )
     if recorded is None:
         return _write(record)
 

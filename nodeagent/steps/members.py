@@ -54,6 +54,7 @@ from nodeagent.steps import (
     swarm_record,
     unheard,
 )
+from nodeagent.steps.adoption import ADOPTED
 from nodeagent.steps.drain.records import is_able
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.members_state import (
@@ -237,7 +238,7 @@ def _is_pending(spec: Spec, state: MembersState) -> bool:
     for leaver in departures(spec, state):
         if leaver.is_to_be_drained:
             return True
-        if leaver.has_left and leaver.node in state.alive:
+        if (leaver.has_left or leaver.is_released) and leaver.node in state.alive:
             return True
     return absence.ends_soon(spec, state)
 
@@ -276,6 +277,8 @@ def _nodes_to_remove(spec: Spec, state: MembersState) -> Iterator[str]:
     for leaver in departures(spec, state):
         if leaver.has_left and state.is_gone(leaver.node):
             yield leaver.node
+        if leaver.is_released and leaver.node not in state.alive:
+            yield leaver.node
     for node in absence.overdue_nodes(spec, state):
         if not state.evidence.get(node):
             yield node
@@ -287,9 +290,10 @@ def _remove_node(spec: Spec, state: MembersState, node: str) -> list[Change]:
     A manager is demoted first, and the rest follows in a later round: the Swarm refuses to remove a
     manager.
     """
+    is_released = any(each.is_released for each in departures(spec, state) if each.node == node)
     entries = []
     for entry in state.in_swarm(node):
-        if not _is_renamed(state, node, entry):
+        if not is_released and not _is_renamed(state, node, entry):
             entries.append(entry)
     managers = swarm_nodes.managers(entries)
     if managers:
@@ -377,6 +381,8 @@ def _restore_places(spec: Spec, state: MembersState) -> Iterator[Change]:
         if own_entry is None:
             continue
         former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
+        if service and ADOPTED in service.meta:  # what its owner did not give it again is over
+            former = []
         yield from places.follow(spec, state.entries, own_entry, machine_id, former)
 
 

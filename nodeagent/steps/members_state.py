@@ -97,7 +97,7 @@ class Departure:
     """A node that leaves on purpose, as it and the servers note under `nodes/NODE/leaving`."""
 
     node: str
-    phase: str  # asked (to be drained) | drained | left
+    phase: str  # asked (to be drained) | drained | left | released
     swarm_id: str  # its entry in the Swarm
 
     @property
@@ -107,6 +107,11 @@ class Departure:
     @property
     def has_left(self) -> bool:
         return self.phase == "left"
+
+    @property
+    def is_released(self) -> bool:
+        """Whether nodeagent has gone from an adopted node, whose Engine stays in the Swarm."""
+        return self.phase == "released"
 
 
 def names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:

@@ -9,7 +9,8 @@ phases are described in `swarm_record.py`. `diff` follows them:
 A server that lost the race, or was interrupted, can have made a Swarm of its own: with the
 cluster's label, alone and bare. Such a Swarm is left. One that has other nodes or services is an
 operator's to leave, because a Swarm that all its managers leave is gone. Where the record itself is
-lost, with all of Consul's data, the Swarm that its managers are in is recorded again.
+lost, with all of Consul's data, the Swarm that its managers are in is recorded again. So is one
+that its owner has had adopted (`adoption.py`).
 
 Managers join one at a time, under a lock in Consul: each join changes the size of their quorum.
 """
@@ -108,7 +109,9 @@ def _before_publication(
     if swarm.state == "pending":
         return wait("the Engine to reach its Swarm's managers")
     is_active = swarm.state == "active"
-    if is_active and not _is_of_this_cluster(spec, state, swarm):
+    if state.is_adopted and not spec.is_server:
+        return wait("a server to record that this Swarm is the cluster's")
+    if is_active and not state.is_adopted and not _is_of_this_cluster(spec, state, swarm):
         return _refuse_other_swarm(swarm, "has no Swarm yet")
     if spec.is_server:
         return _initialise(spec, state, swarm, record)

@@ -27,6 +27,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import kv_keys, mtu, places, swarm_nodes
+from nodeagent.steps.adoption import Adoption
 from nodeagent.steps.backups import reunion
 from nodeagent.steps.swarm_record import Keys
 
@@ -46,6 +47,7 @@ class NativeState:
     managers: Mapping[str, bool]  # ip:port of those in Consul's catalogue, and whether they answer
     is_bare: bool = False  # this Engine's Swarm has no other node, service, secret or config
     pool: str = ""  # for the networks of a new Swarm; "": the Engine's default
+    adoption: Adoption | None = None
 
     # Only where this machine has another address than its Engine gave the Swarm:
     names: Mapping[str, str] = field(default_factory=dict)  # all nodes' names by their addresses
@@ -69,7 +71,16 @@ class NativeState:
         """Whether the Engine is in its Swarm at an address that this machine no longer has."""
         if self.swarm is None:
             return False
+        if self.is_adopted and self.adoption and self.adoption.address == self.address:
+            return False  # its owner may have given the Swarm another one
         return self.swarm.address not in ("", self.address)
+
+    @property
+    def is_adopted(self) -> bool:
+        """Whether the Engine is still the member of its owner's Swarm that it was at first."""
+        if self.swarm is None or self.adoption is None:
+            return False
+        return self.swarm.node_id in ("", self.adoption.node_id) and self.swarm.state != "inactive"
 
     @property
     def is_managing(self) -> bool:
@@ -92,10 +103,12 @@ def observe(spec: Spec, host: Host, engine: EngineInfo | None) -> NativeState:
         managers=host.consul.instances(MANAGER_SERVICE),
         pool=free_pool(interfaces),
         is_bare=_is_bare(host, swarm),
+        adoption=Adoption.read(host.files),
     )
     if engine is None or swarm is None:
         return state
-    if state.is_bare and "initialised" in state.entry(Keys.of(spec).state).value:
+    is_new = state.is_bare and not state.is_adopted
+    if is_new and "initialised" in state.entry(Keys.of(spec).state).value:
         state = replace(state, new_ingress=mtu.ingress_to_replace(host, engine.version))
     if state.has_moved:
         return _with_answering_managers(host, state)

@@ -289,10 +289,8 @@ def _with_leader(spec: Spec, state: QuorumState) -> Plan:
         return change(RemoveFile(paths.QUORUM_LOST))
     if state.is_known is None:
         return wait("Consul to start its access rules")
-    if not state.is_known and state.is_own_token:  # its place was given up while it was away
-        return change(RemoveFile(paths.NODE_TOKEN))
     if not state.is_known:
-        return _unknown_token(spec)
+        return _unknown_token(spec, state)
     if state.access is not None:
         rules = _missing_rules(spec, state.access)
         if rules:
@@ -389,7 +387,9 @@ def _missing_rules(spec: Spec, state: Access) -> list[Change]:
     return changes
 
 
-def _unknown_token(spec: Spec) -> Plan:
+def _unknown_token(spec: Spec, state: QuorumState) -> Plan:
+    if state.is_own_token:  # its place was given up while it was away
+        return change(RemoveFile(paths.NODE_TOKEN))
     if spec.is_server:
         return block(
             f"Consul does not know the server token that derives from {paths.SECRETS}: it was "

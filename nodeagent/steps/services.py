@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from nodeagent import __version__, paths
 from nodeagent.converge.cluster_changes import Deregister, Register
@@ -30,6 +30,7 @@ from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import mode, mtu
 from nodeagent.steps.access import serial_and_token
+from nodeagent.steps.adoption import ADOPTED, Adoption
 from nodeagent.steps.drain.records import ABLE
 from nodeagent.steps.kv_keys import Keys
 
@@ -51,6 +52,7 @@ class ServicesState:
     own_mtu: int = mtu.USUAL
     recorded_mtu: str = ""  # the cluster's, in Consul and on this disk
     noted_mtu: str | None = None
+    is_adopted: bool = False
 
 
 def observe(spec: Spec, host: Host) -> ServicesState:
@@ -76,6 +78,7 @@ def observe(spec: Spec, host: Host) -> ServicesState:
         own_mtu=mtu.of_node(host),
         recorded_mtu=host.consul.get(mtu_key).get(mtu_key, ABSENT).value,
         noted_mtu=host.files.read(paths.CLUSTER_MTU),
+        is_adopted=Adoption.is_of(host.files, engine),
     )
 
 
@@ -100,6 +103,8 @@ def diff(spec: Spec, state: ServicesState) -> Plan:
     services = services_of(
         spec, state.address, state.engine, state.manager, state.access, state.release, state.own_mtu
     )
+    if state.is_adopted:
+        services = tuple(map(_as_adopted, services))
     missing = [service for service in services if state.registered.get(service.id) != service]
     offered_ids = {service.id for service in services}
     stale = sorted(state.registered.keys() - offered_ids)
@@ -108,6 +113,10 @@ def diff(spec: Spec, state: ServicesState) -> Plan:
         return change(*map(Register, missing), *map(Deregister, stale), *notes)
     names = ", ".join(service.name for service in services)
     return done(f"registered: {names}")
+
+
+def _as_adopted(service: Service) -> Service:
+    return replace(service, meta={**service.meta, ADOPTED: "yes"})
 
 
 def services_of(

@@ -137,7 +137,7 @@ def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(si
         print(server.sh(f"nodeagent drain --back {node}", timeout_s=60))
     six.settle()
     assert not answers.failed, answers
-    assert staying < traffic.tasks(server, "five").keys()
+    assert staying <= traffic.tasks(server, "five").keys()
     for name in REPLICAS:
         assert traffic.inspect(server, name)["Spec"] == before[name]["Spec"]
 

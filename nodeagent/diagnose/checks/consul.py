@@ -332,17 +332,21 @@ def _http(facts: Facts) -> Iterator[Finding]:
     http = agent["http"]
     if http == "foreign":
         program = program_of(agent.get("listener"), "some process")
-        cause = f"127.0.0.1:8500 belongs to {program}, not to Consul"
-        yield blame(cause, "GET http://127.0.0.1:8500/", fix="ss -lntp 'sport = :8500'")
+        cause = f"{paths.CONSUL_HTTP} belongs to {program}, not to Consul"
+        yield blame(
+            cause,
+            f"GET http://{paths.CONSUL_HTTP}/",
+            fix=f"ss -lntp 'sport = :{paths.CONSUL_HTTP_PORT}'",
+        )
     elif http == "timeout":
         cause, fix = _why_silent(facts, agent.get("listener") or {})
-        yield blame(cause, "GET http://127.0.0.1:8500/", fix=fix)
+        yield blame(cause, f"GET http://{paths.CONSUL_HTTP}/", fix=fix)
     elif paths.CONSUL_HTTP_PORT in ports_taken(facts):
         another_consul = step_finding(facts, "consul", "^another Consul runs", CONSEQUENCES)
         yield another_consul or blame_port_holder(facts, paths.CONSUL_HTTP_PORT)
     elif http != "ok":
         # It follows from whatever else keeps Consul from running.
-        cause = f"Consul does not answer on 127.0.0.1:8500: {http}"
+        cause = f"Consul does not answer on {paths.CONSUL_HTTP}: {http}"
         yield blame(cause, fix=restart_consul(facts), explains=(), may_pass=is_restarted(facts))
 
 
@@ -359,7 +363,8 @@ def _why_silent(facts: Facts, listener: Process) -> tuple[str, str]:
     elif busy_percent >= 80:
         cause = f"Consul is too busy to answer: {program} uses {busy_percent} % of a CPU"
     else:
-        cause = f"Consul hangs: {program} accepts connections on 127.0.0.1:8500 but does not answer"
+        place = paths.CONSUL_HTTP
+        cause = f"Consul hangs: {program} accepts connections on {place} but does not answer"
     return cause, restart_consul(facts)
 
 
@@ -418,6 +423,6 @@ CHECKS = (
     Check("consul.bind", "consul", "Consul has its ports", _bind, ("host.net.address",)),
     Check("consul.tls", "consul", "Consul's certificate is valid, and its peers accept it", _tls),
     settling("consul.container", "consul", "Consul runs", _container),
-    settling("consul.http", "consul", "Consul answers on 127.0.0.1:8500", _http),
+    settling("consul.http", "consul", f"Consul answers on {paths.CONSUL_HTTP}", _http),
     settling("consul.acl", "consul", "Consul knows this node's tokens", _acl, ("consul.http",)),
 )

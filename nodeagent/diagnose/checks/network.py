@@ -48,27 +48,27 @@ OWNERS: dict[int, Programs] = {
     2376: ("dockerd", "systemd"),  # in a classic Swarm
     2377: ("dockerd",),  # on servers of a native one
     7946: ("dockerd",),
-    8300: ("consul",),  # on servers
-    8301: ("consul",),
-    8500: ("consul",),
-    8600: ("consul",),
+    paths.CONSUL_RPC_PORT: ("consul",),  # on servers
+    paths.CONSUL_GOSSIP_PORT: ("consul",),
+    paths.CONSUL_HTTP_PORT: ("consul",),
+    paths.CONSUL_DNS_PORT: ("consul",),
 }
-SERVERS_ONLY = (8300, 2377)
-CONSULS = (8300, 8301, 8500, 8600)
+SERVERS_ONLY = (paths.CONSUL_RPC_PORT, 2377)
+CONSULS = tuple(port for port, programs in OWNERS.items() if programs == ("consul",))
 
 Port = tuple[str, int]  # tcp | udp, and the number
 # By which all nodes reach one another.
 PORTS_OF_ALL: tuple[Port, ...] = (
-    ("tcp", 8301),  # Consul's
-    ("udp", 8301),
+    ("tcp", paths.CONSUL_GOSSIP_PORT),  # Consul's
+    ("udp", paths.CONSUL_GOSSIP_PORT),
     ("tcp", 7946),  # the Engines'
     ("udp", 7946),
 )
 # By which every node reaches the others, servers above all.
 PORTS_OUT: tuple[Port, ...] = (
-    ("tcp", 8301),
-    ("udp", 8301),
-    ("tcp", 8300),
+    ("tcp", paths.CONSUL_GOSSIP_PORT),
+    ("udp", paths.CONSUL_GOSSIP_PORT),
+    ("tcp", paths.CONSUL_RPC_PORT),
     ("tcp", 2377),
 )
 ANY_ADDRESS = ("0.0.0.0", "::")  # who listens there takes what comes for any of the machine's
@@ -437,7 +437,7 @@ def _exposed(facts: Facts) -> Iterator[Finding]:
         address = listener["address"]
         program = listener["program"]
         is_plain_engine = port == 2375 and program in ("dockerd", "systemd")
-        if not is_plain_engine and port != 8500:
+        if not is_plain_engine and port != paths.CONSUL_HTTP_PORT:
             continue
         if address in public_addresses:
             reached_at = address
@@ -474,7 +474,7 @@ def _ports_in(facts: Facts) -> list[Port]:
     is_server = facts.maybe("spec").get("role") == "server"
     ports = [*PORTS_OF_ALL]
     if is_server:
-        ports.append(("tcp", 8300))
+        ports.append(("tcp", paths.CONSUL_RPC_PORT))
     if is_native:
         ports.append(("udp", 4789))
     else:

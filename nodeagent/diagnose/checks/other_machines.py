@@ -19,8 +19,8 @@ from nodeagent.machine.model import JsonObject
 
 # What a port explains that is filtered on the way to every server.
 FILTERED = {
-    "8300": CLUSTER,
-    "8301": CLUSTER,
+    str(paths.CONSUL_RPC_PORT): CLUSTER,
+    str(paths.CONSUL_GOSSIP_PORT): CLUSTER,
     "2377": ("swarm.*",),
 }
 

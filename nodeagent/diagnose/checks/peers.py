@@ -512,7 +512,8 @@ def _lost_udp(facts: Facts) -> Iterator[Finding]:
         if not match or entry["count"] < OFTEN:
             continue
         if recent_messages(facts, re.escape(message)):
-            cause = f"gossip with {match[1]} passes over TCP but not over UDP, port 8301"
+            port = paths.CONSUL_GOSSIP_PORT
+            cause = f"gossip with {match[1]} passes over TCP but not over UDP, port {port}"
             yield remark(cause, message)
 
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
+from nodeagent import paths
 from nodeagent.diagnose.checks.consul_evidence import RECOVER
 from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay, narrow_card
 from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS
@@ -332,9 +333,9 @@ def _nodes_without_gossip(peers: JsonObject) -> dict[str, str]:
     for node, answer in engines.items():
         if answer != "timeout":
             continue
-        consul_answer = peers["asked"][node].get("8301")
+        consul_answer = peers["asked"][node].get(str(paths.CONSUL_GOSSIP_PORT))
         if consul_answer == "connected":
-            blocked[node] = f"connect {node}: 7946 timeout, 8301 connected"
+            blocked[node] = f"connect {node}: 7946 timeout, {paths.CONSUL_GOSSIP_PORT} connected"
     return blocked
 
 

@@ -42,13 +42,13 @@ PORTS = (
     4000,  # the managers of a classic Swarm
     4789,  # VXLAN
     7946,  # the gossip of the Engines
-    8300,  # Consul's servers
-    8301,  # Consul's gossip
-    8500,  # Consul's HTTP
-    8600,  # Consul's DNS
+    paths.CONSUL_RPC_PORT,  # Consul's servers
+    paths.CONSUL_GOSSIP_PORT,  # Consul's gossip
+    paths.CONSUL_HTTP_PORT,  # Consul's HTTP
+    paths.CONSUL_DNS_PORT,  # Consul's DNS
 )
 SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # whom Consul saw last
-GOSSIP_PORTS = (8301, 7946)  # Consul's and the Engines'
+GOSSIP_PORTS = (paths.CONSUL_GOSSIP_PORT, 7946)  # Consul's and the Engines'
 BRIDGE_NAMES = ("docker", "br-")  # how those of Docker's bridges begin
 MOST_PEERS = 12  # machines that are asked
 MOST_RULES = 200  # of a chain: some have thousands of addresses to shut out
@@ -298,7 +298,7 @@ def _peers(context: Context) -> Peers:
         if member not in (own_address, *servers):
             machines.append(member)
 
-    server_ports = [8300]
+    server_ports = [paths.CONSUL_RPC_PORT]
     if context.mode == "native":
         server_ports.append(2377)
     asked_machines = machines[:MOST_PEERS]

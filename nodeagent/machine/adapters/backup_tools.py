@@ -68,10 +68,6 @@ class _Engine(DockerDaemon):
             created = json.load(answer)
             return str(created.get("ID") or created["Id"])
 
-    def unlock_key(self) -> str:
-        with self._call("ask for the unlock key of") as client:
-            return str(client.get("swarm/unlockkey")["UnlockKey"])
-
     def begin(self, swarm_spec: JsonObject, address: str) -> None:
         # With the settings as they were: those that are left out would turn autolock off.
         body = {**swarm_address(address), "ForceNewCluster": True, "Spec": swarm_spec}
@@ -143,7 +139,7 @@ class LocalBackupTools:
         return self._engine.create(kind, definition, account)
 
     def read_swarm(self, directory: Path) -> SwarmStore:
-        unlock_key = self._engine.unlock_key()
+        unlock_key = self._engine.swarm_unlock_key().reveal()
         with _failing_as("read the Swarm's log in", directory):
             return swarm_log.read(directory, unlock_key)
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.errors import HostError, NoAnswer, without_tokens
+from nodeagent.errors import HostError, NoAnswer, Secret, without_tokens
 from nodeagent.machine.adapters.apart import Apart
 from nodeagent.machine.adapters.engine_answers import failure, swarm_info, swarm_node
 from nodeagent.machine.adapters.engine_client import (
@@ -167,6 +167,14 @@ class DockerDaemon:
         with self._call("read the join tokens of") as client:
             tokens = client.get("swarm")["JoinTokens"]
             return tokens["Worker"], tokens["Manager"]
+
+    def swarm_unlock_key(self) -> Secret:
+        with self._call("ask for the unlock key of") as client:
+            return Secret(str(client.get("swarm/unlockkey")["UnlockKey"]))
+
+    def swarm_unlock(self, key: Secret) -> None:
+        with self._call("unlock the Swarm on", JOIN_TIMEOUT_S) as client:
+            client.post("swarm/unlock", {"UnlockKey": key.reveal()})
 
     def swarm_rotate_tokens(self) -> None:
         with self._call("create new join tokens on") as client:

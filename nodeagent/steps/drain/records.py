@@ -28,6 +28,7 @@ _LONGEST_SENTENCE = 600
 # Why a node is drained.
 ASKED = "asked"  # by `nodeagent drain`
 LEAVE = "leave"
+OPTIONS = "options"  # its adopted Engine is restarted for them
 REBOOT = "reboot"  # it is only paused: what cannot move without a gap stays
 SHUTDOWN = "shutdown"
 NOTICE = "notice"  # of its provider, who takes it away
@@ -68,7 +69,7 @@ class Request:
             is_id = re.fullmatch("[0-9]{1,20}", request.id)
         except (ValueError, TypeError, KeyError, OverflowError):
             return None
-        return request if is_id and request.why in (ASKED, LEAVE, *GOING_DOWN) else None
+        return request if is_id and request.why in (ASKED, LEAVE, OPTIONS, *GOING_DOWN) else None
 
 
 @dataclass(frozen=True)

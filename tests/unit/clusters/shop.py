@@ -9,9 +9,9 @@ from typing import Any
 
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.machine.model import SwarmNode
-from nodeagent.operations.drain import Drainer
 from nodeagent.steps import labels, members
 from nodeagent.steps.drain import step as drain
+from nodeagent.steps.drain.asking import Drainer
 from nodeagent.steps.drain.records import ASKED, Answer
 from tests.unit.branches import Apply, Killed
 from tests.unit.clusters.native import ready_cluster

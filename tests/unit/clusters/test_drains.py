@@ -13,8 +13,8 @@ from nodeagent.agent.farewell import AT_SHUTDOWN, Farewell
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.machine.model import NODE_SERVICE, Op, Unit, service_id
 from nodeagent.machine.swarm_services import MOVE_LABEL
-from nodeagent.operations import drain, leave
-from nodeagent.steps.drain import balance, records
+from nodeagent.operations import leave
+from nodeagent.steps.drain import asking, balance, records
 from nodeagent.steps.kv_keys import Keys
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.shop import Shop
@@ -255,7 +255,7 @@ def test_among_servers_of_an_earlier_release_the_new_one_drains() -> None:
 
 def go_down(shop: Shop, name: str, why: str) -> None:
     drainer = shop.drainer(name)
-    request = drain.announce(drainer, why)
+    request = asking.announce(drainer, why)
     if request is not None:
         assert drainer.follow(request, lambda _: None).state == "done"
     shop[name].lose_power()
@@ -302,17 +302,17 @@ def test_a_machine_goes_down_at_once(state: str) -> None:
     if state == "paused":
         shop.create("web", "worker21")
         shop["worker21"].files.write(paths.PAUSED, "", None)
-    assert drain.announce(shop.drainer("worker21"), "shutdown") is None
+    assert asking.announce(shop.drainer("worker21"), "shutdown") is None
     assert KEYS.drain("worker21") not in shop.world.kv
 
 
 def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
     shop = Shop()
-    drainer = drain.Drainer(shop["worker21"].spec, shop["worker21"].host, "worker21")
+    drainer = asking.Drainer(shop["worker21"].spec, shop["worker21"].host, "worker21")
     began = shop["worker21"].clock.t
     answer = drainer.follow(drainer.ask("shutdown", 60, is_forced=True), lambda _: None)
     assert answer.state == "silent"
-    assert shop["worker21"].clock.t - began < drain.SILENCE_S + 1
+    assert shop["worker21"].clock.t - began < asking.SILENCE_S + 1
 
 
 @pytest.mark.parametrize(
@@ -331,7 +331,7 @@ def test_the_place_of_a_disposable_machine_is_given_up(
     shop.configure(machine=machine)
     shop.round()
     if why:
-        drain.announce(shop.drainer("worker21"), why)
+        asking.announce(shop.drainer("worker21"), why)
     shop["worker21"].lose_power()
     listed_s = 0
     while "worker21" in shop.nodes and listed_s < 300:

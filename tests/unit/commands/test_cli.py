@@ -37,7 +37,7 @@ VERBS = [
     *("run", "apply", "plan", "drain", "leave", "reset", "status", "diagnose", "changes"),
     *("timeline", "update", "services", "compose", "consul"),
     *("pause", "resume", "recover", "backup"),
-    *("install", "bootstrap", "bake", "seal", "verify-image", "secrets"),
+    *("install", "bootstrap", "adopt", "bake", "seal", "verify-image", "secrets"),
     *("secrets new", "secrets rotate", "secrets forget", "user-data", "validate", "schema"),
     *("before-engine", "before-daemons", "update-here", "backup-here", "restore-here", "picture"),
     "going-down",

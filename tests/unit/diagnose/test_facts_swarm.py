@@ -36,4 +36,5 @@ def test_a_manager_tells_of_its_nodes_what_the_checks_are_tried_on() -> None:
     [source] = [source for source in SOURCES if source.name == "swarm.nodes"]
     recorded = json.loads(FACTS.read_text("utf-8"))["sources"]["swarm.nodes"]
     [worker] = [node for node in recorded if node["role"] == "worker"]
-    assert source.read(Context(probes)) == [worker]
+    # Release 0.1.0, whose facts these are, has not the last two: checks do without them.
+    assert source.read(Context(probes)) == [{**worker, "zone": "", "held_for": ""}]

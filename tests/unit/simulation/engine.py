@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent import paths
-from nodeagent.errors import HostError
+from nodeagent.errors import HostError, Secret
 from nodeagent.machine import engine_program
 from nodeagent.machine.containers import RunningContainer
 from nodeagent.machine.model import EngineInfo, JsonObject, LogSettings, SwarmInfo, SwarmNode, Word
@@ -412,6 +412,13 @@ class FakeEngine:
 
     def swarm_tokens(self) -> tuple[str, str]:
         return self._require_manager().tokens
+
+    def swarm_unlock_key(self) -> Secret:
+        self._require_manager()
+        return Secret("")
+
+    def swarm_unlock(self, key: Secret) -> None:
+        raise AssertionError("no simulated Swarm is locked")
 
     def swarm_rotate_tokens(self) -> None:
         self._require_manager().rotations += 1

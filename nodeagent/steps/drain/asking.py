@@ -1,6 +1,6 @@
 """Asking the servers to drain a node, and following what comes of it.
 
-The verbs `drain` and `leave` do that, and a machine that goes down. `steps/drain/` does the work.
+The verbs `drain` and `leave` do that, and a machine that goes down. `step.py` does the work.
 """
 
 from __future__ import annotations

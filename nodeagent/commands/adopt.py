@@ -1,0 +1,169 @@
+"""The verb `adopt`: a Swarm that runs becomes a cluster.
+
+With a name and machines it works over SSH, as `bootstrap` does; without, on this machine alone.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent import paths
+from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.bootstrap import check_name, make_bootstrap, read_list, running_file
+from nodeagent.commands.drain import drainer_of, say
+from nodeagent.commands.node import make_loop, need_root
+from nodeagent.errors import Exit, HostError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.converge.cycle import Cycle
+    from nodeagent.operations.adoption.here import Autolock
+    from nodeagent.operations.machines import Target
+
+READY_S = 900.0  # for a node to restart its Engine in its turn, and to be ready
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "adopt", run, example="nodeagent adopt demo 192.0.2.11 --plan")
+    about = "the cluster's name and directory, as for bootstrap; without it, this machine alone"
+    parser.add_argument("name", nargs="?", metavar="NAME", help=about)
+    about = "where to log in to a manager, as ADDRESS or USER@ADDRESS; or a list as for bootstrap"
+    parser.add_argument("machines", nargs="?", metavar="MANAGER", help=about)
+    actions = parser.add_mutually_exclusive_group()
+    about = "say what is found and what would be done; change nothing"
+    actions.add_argument("--plan", action="store_true", help=about)
+    about = "give adopted nodes all that their spec says: each is drained, and its Engine restarted"
+    actions.add_argument("--options", action="store_true", help=about)
+    about = "on a node: take that back, in the same way"
+    actions.add_argument("--as-found", action="store_true", help=about)
+    about = "with NAME: remove nodeagent from all nodes; the Swarm runs on"
+    actions.add_argument("--back", action="store_true", help=about)
+    about = "the file of a release for these machines; default: the one that runs here"
+    parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    about = "without NAME: as for install"
+    parser.add_argument("--spec", type=Path, metavar="FILE", dest="spec_file", help=about)
+    parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when it is done; raises RefusedError, with nothing changed, where it cannot be."""
+    if arguments.name is not None:
+        if arguments.machines is None or arguments.spec_file or arguments.as_found:
+            raise UsageError("over SSH, it is: nodeagent adopt NAME MANAGER [--plan]")
+        return _over_ssh(arguments)
+    if arguments.options or arguments.as_found:
+        need_root("adopt")
+        from nodeagent.machine.adapters.node import this_machine
+        from nodeagent.operations.adoption.here import Autolock
+
+        _switch(Autolock.of(this_machine()), is_as_found=arguments.as_found)
+        return Exit.OK
+    if arguments.spec_file is None or arguments.back:
+        raise UsageError("name a cluster and a manager; or, for this machine, --spec node.yaml")
+    return _this_machine(arguments)
+
+
+def _over_ssh(arguments: argparse.Namespace) -> int:
+    from nodeagent.operations import cluster_files
+    from nodeagent.operations.adoption.remote import Adopter
+
+    check_name(arguments.name)
+    given = _given(arguments.machines)
+    directory = Path(arguments.name)
+    adopter = Adopter(make_bootstrap(directory), arguments.name, _tell)
+    if arguments.options:
+        adopter.give_options(adopter.survey(given))
+        say("All adopted nodes have what their spec says.")
+    elif arguments.back:
+        adopter.give_back(adopter.survey(given))
+        say("nodeagent is removed, and the Swarm runs on.")
+    else:
+        program = arguments.program or running_file()
+        written = adopter.adopt(adopter.survey(given), program, is_plan=arguments.plan)
+        if not written:
+            say("Nothing was changed. To do it, leave out --plan.")
+            return Exit.OK
+        say(f"The nodes are ready. User-data for more: {' and '.join(map(str, written))}")
+        say(f"Keep {directory / cluster_files.SECRETS} safe: it is the cluster's key.")
+    return Exit.OK
+
+
+def _given(machines_or_login: str) -> tuple[Target, ...]:
+    from nodeagent.operations import machines
+
+    if machines_or_login == "-" or Path(machines_or_login).exists():
+        return machines.parse_lines(read_list(Path(machines_or_login)))
+    if not machines.LOGIN.fullmatch(machines_or_login):
+        raise UsageError(f"{machines_or_login!r} is neither a file nor an address to log in")
+    address = machines_or_login.rpartition("@")[2]
+    return (machines.Target(address, machines_or_login, address, "server"),)
+
+
+def _tell(paragraph: str) -> None:
+    """Print it as wide as the terminal is; what is indented goes on further in."""
+    import textwrap
+
+    from nodeagent.agent.status import columns
+
+    indent = "    " if paragraph.startswith(" ") else ""
+    say(textwrap.fill(paragraph, columns(), subsequent_indent=indent, break_on_hyphens=False))
+
+
+def _this_machine(arguments: argparse.Namespace) -> int:
+    """Record the adoption, and install: the agent does the rest."""
+    need_root("adopt")
+    os.umask(0o022)  # as `install`
+    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.operations import install
+    from nodeagent.operations.adoption import here
+    from nodeagent.spec import spec
+
+    host = this_machine()
+    node = spec.load(arguments.spec_file, spec.Spec)
+    adoption = here.adoption_of(node, host)
+    _tell(
+        f"This machine becomes a {node.role} of cluster {node.cluster} at {adoption.address}, and "
+        "gets nodeagent and a Consul. Its Engine, with its options and its place in the Swarm, "
+        "stays as it is until `nodeagent adopt --options`."
+    )
+    if not arguments.plan:
+        host.files.make_private_directory(paths.STATE)
+        host.files.write(paths.ADOPTED, adoption.dump(), 0o600)
+        install.install(host, arguments.spec_file, arguments.secrets_file)
+    return Exit.OK
+
+
+def _switch(lock: Autolock, *, is_as_found: bool) -> None:
+    from nodeagent.agent import status
+    from nodeagent.converge import pause
+    from nodeagent.operations.adoption import here
+
+    def is_over(cycle: Cycle) -> bool:
+        was_locked = "state is locked" in cycle.sentence and bool(lock.key.reveal())
+        lock.open()
+        return cycle.is_ready or (cycle.is_blocked and not was_locked)
+
+    def converge() -> Cycle:
+        arguments = argparse.Namespace(spec=paths.SPEC, verb="adopt")
+        return make_loop(arguments, status.Lines(sys.stdout)).run(is_over, READY_S)
+
+    pause.refuse_if_paused(lock.host.files)
+    here.switch(drainer_of(), converge, say, is_as_found=is_as_found)
+
+
+def let_go(lock: Autolock) -> None:
+    """Prepare an adopted node for `reset`: drained while its options go, if that can be."""
+    from nodeagent.operations.adoption import here
+
+    if not lock.host.files.exists(paths.SPEC):
+        return
+    drainer = drainer_of()
+    with contextlib.suppress(HostError):  # no quorum is left
+        is_running = lock.host.systemd.unit(paths.AGENT_UNIT).is_active
+        if is_running and drainer.host.consul.leader() and drainer.has_able_server():
+            _switch(lock, is_as_found=True)
+    here.release(drainer.spec, lock.host)

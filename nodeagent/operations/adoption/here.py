@@ -1,0 +1,121 @@
+"""Adoption on the node itself: its record, its options and the way back."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from nodeagent import paths
+from nodeagent.converge.changes import DisableUnit
+from nodeagent.converge.cycle import Cycle
+from nodeagent.errors import HostError, RefusedError, Secret
+from nodeagent.machine.model import Op
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import metadata
+from nodeagent.spec.address import address_of
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.adoption import Adoption
+from nodeagent.steps.drain import records
+from nodeagent.steps.drain.asking import Drainer, Say
+from nodeagent.steps.kv_keys import Keys
+
+
+def adoption_of(spec: Spec, host: Host) -> Adoption:
+    """Return the record for this machine; raises RefusedError where it cannot be that node."""
+    info = host.engine.info()
+    if info is None or info.swarm.state != "active":
+        state = info.swarm.state if info else "not running"
+        raise RefusedError(f"this Engine is {state}, and no member of a Swarm: nodeagent install")
+    role = "server" if info.swarm.is_manager else "worker"
+    if spec.role != role:
+        raise RefusedError(f"by its role in the Swarm, this node needs a spec with `role: {role}`")
+    if spec.swarm.mode == "classic":
+        raise RefusedError("this Swarm is the Engine's own: take swarm.mode out of the spec")
+    present = Adoption.read(host.files)
+    if present is not None:
+        return present
+    if host.files.exists(paths.SWARM_MODE):
+        raise RefusedError("this machine is a node already, and its Swarm is the cluster's")
+    address = address_of(metadata.settle(spec, host), host)
+    offset = (spec.consul.port_offset or 0) - paths.CONSUL_OFFSET
+    ports = {"127.0.0.1": paths.CONSUL_HTTP_PORT, address: paths.CONSUL_GOSSIP_PORT}
+    places = [f"{where}:{port + offset}" for where, port in ports.items()]
+    is_ours = host.systemd.unit(paths.CONSUL_UNIT).is_active
+    if not is_ours and any(map(host.network.reaches, places)):
+        raise RefusedError("Consul's ports are taken: give all nodes `consul: {port_offset: 1000}`")
+    return Adoption(info.swarm.node_id, address)
+
+
+@dataclass(frozen=True)
+class Autolock:
+    """Unlocks a manager that a command restarts. The key is in that command's memory alone."""
+
+    host: Host
+    key: Secret = Secret("")
+
+    @classmethod
+    def of(cls, host: Host) -> Autolock:
+        with contextlib.suppress(HostError):  # a worker, or one that is locked already
+            return cls(host, host.engine.swarm_unlock_key())
+        return cls(host)
+
+    def open(self) -> None:
+        """Unlock the Engine if it is locked; if that fails, `status` says so."""
+        if not self.key.reveal():
+            return
+        with contextlib.suppress(HostError):
+            info = self.host.engine.info()
+            if info is not None and info.swarm.state == "locked":
+                self.host.engine.swarm_unlock(self.key)
+
+
+def switch(drainer: Drainer, converge: Callable[[], Cycle], say: Say, *, is_as_found: bool) -> None:
+    """Have this node as it was found, or as its spec says; it is drained meanwhile.
+
+    `converge` runs its steps until they are done. Raises RefusedError where the node cannot be
+    drained or is blocked: the same call goes on from there.
+    """
+    files = drainer.host.files
+    adoption = Adoption.read(files)
+    if adoption is None:
+        raise RefusedError("this node was not adopted: it has all that its spec says")
+    if adoption.is_as_found != is_as_found:
+        _drain(drainer, say)
+        files.write(paths.ADOPTED, replace(adoption, is_as_found=is_as_found).dump(), 0o600)
+    elif is_as_found and not _has_asked(drainer):
+        return  # also where its cluster never came about
+    cycle = converge()
+    if not cycle.is_ready:
+        raise RefusedError(cycle.sentence)
+    if _has_asked(drainer):
+        drainer.take_back()
+        drainer.wait_until_back()
+
+
+def _has_asked(drainer: Drainer) -> bool:
+    with contextlib.suppress(HostError):
+        request = drainer.request()
+        return request is not None and request.why == records.OPTIONS
+    return False
+
+
+def _drain(drainer: Drainer, say: Say) -> None:
+    """Return once no task is left here. A drain that the owner has asked for stays his."""
+    request = drainer.request()
+    if request is None or request.why != records.ASKED:
+        request = drainer.ask(records.OPTIONS, records.MOVE_S, is_forced=False)
+    answer = drainer.follow(request, say)
+    if answer.state != "done":
+        if request.why == records.OPTIONS:
+            drainer.take_back()
+        raise RefusedError(f"{answer.sentence}; correct that, or first: nodeagent drain --force")
+
+
+def release(spec: Spec, host: Host) -> None:
+    """Stop the agent, and have the servers forget this node but leave its Engine in the Swarm."""
+    if host.systemd.unit(paths.AGENT_UNIT).exists:
+        DisableUnit(paths.AGENT_UNIT).apply(host)
+    key = Keys(spec.key_prefix).leaving(host.network.hostname())
+    with contextlib.suppress(HostError):  # the servers may have gone before
+        host.consul.transact(Op("set", key, "released -"))

@@ -1,0 +1,167 @@
+"""A Swarm that its owner has made becomes the cluster's, and none of its Engines notices."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
+from nodeagent.errors import RefusedError
+from nodeagent.operations import reset
+from nodeagent.operations.adoption import here
+from nodeagent.steps import dns
+from nodeagent.steps.adoption import Adoption
+from nodeagent.steps.drain.asking import Drainer
+from tests.unit.branches import Apply, killed_at_each_change
+from tests.unit.clusters.native import cluster, converge, converge_after_a_kill, cycle
+from tests.unit.fakes import Machine, World
+
+
+def by_hand() -> World:
+    """Return three managers and a worker, on which the agent has yet to make its first round."""
+    world = cluster()
+    first, *others = world.machines.values()
+    for machine in world.machines.values():
+        machine.systemd.start(paths.ENGINE_UNIT)
+    first.engine.swarm_init(first.address, {})
+    worker_token, manager_token = first.engine.swarm_tokens()
+    for machine in others:
+        token = manager_token if machine.spec.is_server else worker_token
+        machine.engine.swarm_join(machine.address, f"{first.address}:2377", token)
+    for machine in world.machines.values():
+        adopt(machine)
+    return world
+
+
+def adopt(machine: Machine) -> None:
+    machine.files.write(paths.ADOPTED, here.adoption_of(machine.spec, machine.host).dump(), 0o600)
+
+
+def owners(world: World) -> object:
+    """Return all that an adoption must not change."""
+    machines = []
+    for machine in world.machines.values():
+        files = [machine.files.read(path) for path in (paths.DAEMON_JSON, dns.RESOLV_CONF)]
+        started = machine.systemd.unit(paths.ENGINE_UNIT).invocation
+        machines.append((files, started, machine.engine.node_id, machine.host.network.rules()))
+    first = world.machines["server11"].engine
+    return machines, first.swarm_nodes(), first.swarm_tokens(), list(world.swarms)
+
+
+@pytest.mark.parametrize("name", ["server11", "worker21"])
+def test_whenever_an_agent_is_killed_the_swarm_stays_as_it_is(name: str) -> None:
+    def story(apply: Apply) -> None:
+        world = by_hand()
+        before = owners(world)
+        converge_after_a_kill(world, world.machines[name], apply, "agent")
+        converge(world)
+        assert owners(world) == before
+
+    assert killed_at_each_change(story) > 8
+
+
+def test_it_is_recorded_again_when_consul_has_lost_its_data() -> None:
+    world = by_hand()
+    converge(world)
+    before = owners(world)
+    world.kv.clear()
+    assert "a server to record" in cycle(world.machines["worker21"]).sentence
+    converge(world)
+    assert owners(world) == before
+
+
+@pytest.mark.parametrize("record", ["", "{", '{"node_id": 1}'])
+def test_a_damaged_record_restarts_nothing(record: str) -> None:
+    world = by_hand()
+    converge(world)
+    before = owners(world)
+    world.machines["worker21"].files.write(paths.ADOPTED, record, 0o600)
+    converge(world)
+    assert owners(world) == before
+
+
+def test_a_node_that_advertises_another_address_does_not_leave() -> None:
+    world = by_hand()
+    worker = world.machines["worker21"]
+    worker.engine.advertised_address = "198.51.100.21"
+    converge(world)
+    assert worker.engine.joins == 1
+
+
+def test_what_an_old_entry_had_is_not_given_to_the_adopted_one() -> None:
+    world = by_hand()
+    first, worker = world.machines["server11"], world.machines["worker21"]
+    first.engine.swarm_change(worker.engine.node_id, availability="drain", labels={"old": "yes"})
+    worker.engine.swarm_leave()
+    worker.engine.swarm_join(worker.address, "10.10.0.11:2377", first.engine.swarm_tokens()[0])
+    worker.files.remove(paths.ADOPTED)
+    adopt(worker)
+    converge(world)
+    converge(world)
+    [entry] = [node for node in first.engine.swarm_nodes() if node.name == "worker21"]
+    assert (entry.availability, entry.labels) == ("active", {})
+
+
+def switch(world: World, name: str, *, is_as_found: bool) -> list[str]:
+    """Return the node's availability whenever its steps were run."""
+    machine = world.machines[name]
+    seen = []
+
+    def let_others_work() -> None:
+        for each in world.machines.values():
+            cycle(each)
+
+    def run_steps() -> Cycle:
+        seen.append(next(iter(world.swarms.values())).availability(name))
+        converge(world)
+        return cycle(machine)
+
+    machine.clock.on_wait = let_others_work
+    drainer = Drainer(machine.spec, machine.host, name)
+    here.switch(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
+    return seen
+
+
+@pytest.mark.parametrize("name", ["server12", "worker21"])
+def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
+    world = by_hand()
+    converge(world)
+    machine = world.machines[name]
+    sentences = {result.name: result.sentence for result in cycle(machine).results}
+    assert sentences["engine"].endswith("as found; later: dns, log-driver, log-opts")
+    nodes = world.machines["server11"].engine.swarm_nodes()
+    assert switch(world, name, is_as_found=False) == ["drain"]
+    assert dns.ADDRESS in (machine.engine.runs_with or "")
+    assert switch(world, name, is_as_found=False) == ["active"], "there is nothing left to do"
+    assert switch(world, name, is_as_found=True) == ["drain"]
+    assert machine.engine.runs_with is None
+    assert world.machines["server11"].engine.swarm_nodes() == nodes
+
+
+@pytest.mark.parametrize("name", ["server13", "worker21"])
+def test_a_node_that_is_reset_stays_in_the_swarm_and_is_forgotten(name: str) -> None:
+    world = by_hand()
+    converge(world)
+    first, machine = world.machines["server11"], world.machines[name]
+    nodes = first.engine.swarm_nodes()
+    assert "--force" not in reset.losses(machine.host).values()
+    assert reset.from_engines(machine.host) == []
+    here.release(machine.spec, machine.host)
+    machine.systemd.stop(paths.CONSUL_UNIT)
+    for _ in range(3):
+        cycle(first)
+    assert first.engine.swarm_nodes() == nodes
+    assert not [key for key in world.kv if name in key]
+
+
+def test_a_machine_that_cannot_be_that_node_is_refused() -> None:
+    world = by_hand()
+    worker = world.machines["worker21"]
+    with pytest.raises(RefusedError, match="`role: worker`"):
+        here.adoption_of(replace(worker.spec, role="server"), worker.host)
+    worker.engine.swarm_leave()
+    with pytest.raises(RefusedError, match="no member of a Swarm"):
+        here.adoption_of(worker.spec, worker.host)
+    assert Adoption.read(cluster().machines["worker21"].files) is None
