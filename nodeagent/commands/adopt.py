@@ -6,7 +6,6 @@ With a name and machines it works over SSH, as `bootstrap` does; without, on thi
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import sys
 from pathlib import Path
@@ -17,7 +16,7 @@ from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.bootstrap import check_name, make_bootstrap, read_list, running_file
 from nodeagent.commands.drain import drainer_of, say
 from nodeagent.commands.node import make_loop, need_root
-from nodeagent.errors import Exit, HostError, UsageError
+from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.converge.cycle import Cycle
@@ -158,12 +157,12 @@ def _switch(lock: Autolock, *, is_as_found: bool) -> None:
 def let_go(lock: Autolock) -> None:
     """Prepare an adopted node for `reset`: drained while its options go, if that can be."""
     from nodeagent.operations.adoption import here
+    from nodeagent.steps.adoption import Adoption
 
     if not lock.host.files.exists(paths.SPEC):
         return
     drainer = drainer_of()
-    with contextlib.suppress(HostError):  # no quorum is left
-        is_running = lock.host.systemd.unit(paths.AGENT_UNIT).is_active
-        if is_running and drainer.host.consul.leader() and drainer.has_able_server():
-            _switch(lock, is_as_found=True)
+    adoption = Adoption.read(lock.host.files)
+    if adoption is not None and not adoption.is_as_found and here.can_be_drained(drainer):
+        _switch(lock, is_as_found=True)
     here.release(drainer.spec, lock.host)

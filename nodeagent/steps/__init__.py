@@ -36,7 +36,7 @@ STEPS: tuple[Step, ...] = (
     port.STEP,
     deferred(engine.STEP, engine.as_found),
     quorum.STEP,
-    deferred(guard.STEP),
+    deferred(guard.STEP, guard.as_found),
     ports.STEP,
     access.STEP,
     signing.STEP,

@@ -132,6 +132,9 @@ def as_found(spec: Spec, state: EngineState) -> Plan:
     """Say which options an adopted Engine goes without."""
     if state.info is None:
         return wait("docker.service to answer on its socket")
+    new_mtu = mtu.follow_interface(state.mtus)
+    if new_mtu is not None:  # only a note, so that one restart will do for all options
+        return change(new_mtu)
     summary = f"Docker Engine {state.info.version}, as found"
     try:
         merged = _merge(spec, state, Record.parse(None))

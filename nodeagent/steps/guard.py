@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import RestartUnit
+from nodeagent.converge.changes import DisableUnit, RestartUnit
 from nodeagent.converge.plan import Plan, Step, change, done
 from nodeagent.machine.model import Rule, Unit
 from nodeagent.machine.protocols import Host
@@ -58,6 +58,15 @@ def diff(spec: Spec, state: GuardState | None) -> Plan:
     if missing_rules:
         return change(RestartUnit(paths.GUARD_UNIT, "one of its rules is gone"))
     return done("containers cannot reach the metadata service")
+
+
+def as_found(spec: Spec, state: GuardState | None) -> Plan:
+    """Let the containers of an adopted node reach what they did before: it has no keys there."""
+    if state is None:
+        return diff(spec, state)
+    if state.unit.is_active or state.unit.enabled == "enabled":
+        return change(DisableUnit(paths.GUARD_UNIT))
+    return done("as found: containers can reach the metadata service")
 
 
 STEP = Step("guard", requires=("identity",), observe=observe, diff=diff)

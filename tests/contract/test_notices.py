@@ -1,4 +1,4 @@
-"""Notices, from a stand-in that answers as the providers document it (see the adapter)."""
+"""Notices, from a stand-in for the providers' metadata services."""
 
 from __future__ import annotations
 

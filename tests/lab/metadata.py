@@ -6,8 +6,7 @@ with the whole document at /metadata/v1.json, and with each value at a path of i
 before it has an address. The document is the file metadata.json in the droplet's directory, which
 is read for every request.
 
-To a machine that `give_notice` was called for, it answers as EC2's does to a spot instance
-(docs.aws.amazon.com/AWSEC2/latest/UserGuide/spot-instance-termination-notices.html).
+To a machine that `give_notice` was called for, it stands in for EC2's of a spot instance.
 """
 
 from __future__ import annotations

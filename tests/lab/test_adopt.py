@@ -31,8 +31,9 @@ def command(words: str, manager: Machine) -> str:
 
 def assert_without_nodeagent(made: Handmade) -> None:
     for machine in made.machines.values():
-        for path in (paths.PROGRAM, paths.STATE, paths.SPEC, paths.CLOUD_INIT_SCRIPT):
+        for path in (paths.PROGRAM, paths.SPEC, paths.CLOUD_INIT_SCRIPT):
             assert not cluster.inside(machine, str(path)).exists(), (machine.name, path)
+        assert not machine.sh(f"ls -A {paths.STATE}")  # the lab has a disk mounted there
 
 
 def assert_well(machine: Machine) -> None:
@@ -104,6 +105,8 @@ def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Pa
 
         for machine in five:
             print(machine.sh("nodeagent reset --drop-secrets", timeout_s=400))
+        for name in MANAGERS:
+            assert cluster.swarm(made[name])["LocalNodeState"] == "active", name
         backups.wait_stack(five, "daisy")
         traffic.wait_running(first, {**REPLICAS, "watcher": 6})
         wait_swarm(first, swarm)

@@ -96,6 +96,8 @@ def _files(context: Context) -> SwarmFiles:
         facts["address"] = advertised.rpartition(":")[0]
     except (ValueError, KeyError, TypeError):
         facts["problem"] = f"{state_file} is not the Engine's JSON"
+    if context.has(paths.ADOPTED):  # its owner may have given the Swarm one behind a NAT
+        facts["address"] = ""
     certificate = context.probes.read(certificate_file)
     if certificate is None:
         facts["problem"] = f"{certificate_file} is not there"

@@ -1,11 +1,7 @@
 """The notices that providers give before they take a machine away, by their metadata services.
 
-DigitalOcean and Hetzner give none. The sources:
-
-- https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/spot-instance-termination-notices.html
-- https://docs.aws.amazon.com/autoscaling/ec2/userguide/retrieving-target-lifecycle-state-through-imds.html
-- https://cloud.google.com/compute/docs/instances/create-use-spot#detect-preemption
-- https://learn.microsoft.com/azure/virtual-machines/linux/scheduled-events
+Paths, headers and words are those that public clients of these services use, such as Amazon's ECS
+agent for `spot/instance-action`. None has been tried on a provider's machine.
 """
 
 from __future__ import annotations

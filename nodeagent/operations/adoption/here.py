@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from nodeagent import paths
@@ -19,6 +19,9 @@ from nodeagent.steps.adoption import Adoption
 from nodeagent.steps.drain import records
 from nodeagent.steps.drain.asking import Drainer, Say
 from nodeagent.steps.kv_keys import Keys
+
+LEADER_S = 90.0  # for the Swarm's managers to have one again
+ELECTION_S = 20.0
 
 
 def adoption_of(spec: Spec, host: Host) -> Adoption:
@@ -56,18 +59,44 @@ class Autolock:
 
     @classmethod
     def of(cls, host: Host) -> Autolock:
-        with contextlib.suppress(HostError):  # a worker, or one that is locked already
-            return cls(host, host.engine.swarm_unlock_key())
+        """Ask for the key, which takes a leader: another manager may just have been restarted."""
+        for _ in _attempts(host, LEADER_S):
+            with contextlib.suppress(HostError):
+                info = host.engine.info()
+                if info is None or not info.swarm.is_manager:
+                    break
+                return cls(host, host.engine.swarm_unlock_key())
         return cls(host)
 
     def open(self) -> None:
-        """Unlock the Engine if it is locked; if that fails, `status` says so."""
-        if not self.key.reveal():
-            return
+        """Return when an Engine that was restarted is unlocked, or after LEADER_S."""
+        for _ in _attempts(self.host, LEADER_S) if self.key.reveal() else ():
+            with contextlib.suppress(HostError):
+                info = self.host.engine.info()
+                if info is None or info.swarm.state in ("active", "inactive"):
+                    return
+                if info.swarm.state == "locked":
+                    self.host.engine.swarm_unlock(self.key)
+
+
+def _attempts(host: Host, within_s: float) -> Iterator[None]:
+    deadline = host.clock.monotonic() + within_s
+    while host.clock.monotonic() < deadline:
+        yield
+        host.clock.wait(0.5)
+
+
+def can_be_drained(drainer: Drainer) -> bool:
+    """Whether a cluster is left that can do it; an election in Consul is waited for."""
+    host = drainer.host
+    if not host.systemd.unit(paths.AGENT_UNIT).is_active:
+        return False
+    for _ in _attempts(host, ELECTION_S):
         with contextlib.suppress(HostError):
-            info = self.host.engine.info()
-            if info is not None and info.swarm.state == "locked":
-                self.host.engine.swarm_unlock(self.key)
+            if host.consul.leader():
+                drainer.request()  # a leader that has just gone may still be named
+                return drainer.has_able_server()
+    return False
 
 
 def switch(drainer: Drainer, converge: Callable[[], Cycle], say: Say, *, is_as_found: bool) -> None:

@@ -193,7 +193,8 @@ _IF_THERE = f"[ ! -e {paths.IDENTITY} ] || "
 # An installation that was broken off may have left nothing but what it was to begin with.
 _RESET = f"""
 if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets; fi
-rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.STATE}
+rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.ADOPTED}
+rmdir {paths.STATE} 2>/dev/null || :
 """
 
 

@@ -99,7 +99,7 @@ class Survey:
     def paragraphs(self, cluster: Cluster | None) -> Iterator[str]:
         """Yield what was found, and what is done and is not; `cluster` is None once it runs."""
         manager = self.manager
-        yield f"Swarm {manager.swarm_id}: {len(manager.nodes)} nodes, {manager.services} services"
+        yield f"Swarm {manager.swarm_id}; nodes: {len(manager.nodes)}, services: {manager.services}"
         for member in self.members:
             yield f"  {_describe(member)}"
         for node in manager.nodes:
@@ -150,7 +150,7 @@ def _describe(member: Member) -> str:
     state = f"a {member.target.role} already" if found.is_node else f"to be a {member.target.role}"
     return (
         f"{member.name} at {member.target.address}: {state}; Engine {found.engine}, "
-        f"{found.containers} containers"
+        f"containers: {found.containers}"
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import RefusedError
 from nodeagent.operations import reset
 from nodeagent.operations.adoption import here
+from nodeagent.spec.address import interface_of
 from nodeagent.steps import dns
 from nodeagent.steps.adoption import Adoption
 from nodeagent.steps.drain.asking import Drainer
@@ -137,7 +139,21 @@ def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
     assert switch(world, name, is_as_found=False) == ["active"], "there is nothing left to do"
     assert switch(world, name, is_as_found=True) == ["drain"]
     assert machine.engine.runs_with is None
+    assert not machine.systemd.unit(paths.GUARD_UNIT).is_active
     assert world.machines["server11"].engine.swarm_nodes() == nodes
+
+
+def test_a_narrow_network_is_among_the_options_of_the_one_restart() -> None:
+    world = by_hand()
+    worker = world.machines["worker21"]
+    card = interface_of(worker.address, worker.host.network.interfaces())
+    worker.files.write(Path("/sys/class/net", card, "mtu"), "1450\n", None)
+    before = owners(world)
+    converge(world)
+    converge(world)
+    assert owners(world) == before
+    switch(world, "server12", is_as_found=False)
+    assert "1450" in (world.machines["server12"].engine.runs_with or "")
 
 
 @pytest.mark.parametrize("name", ["server13", "worker21"])
