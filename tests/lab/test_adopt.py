@@ -163,6 +163,8 @@ def make_odd(made: Handmade) -> None:
     )
     first.sh(WATCHER)
     traffic.wait_running(first, {"watcher": 3})
+    backups.deploy(first, "hazel")
+    backups.wait_stack(made.machines.values(), "hazel")
     backups.wait_said(made["gum"], "curl -s 127.0.0.1:8500/v1/status/leader", "10.10.9.42:8300")
     backups.wait_said(first, "docker node ls", "ivy Down")
     lines = "fir 10.10.9.41\ngum 10.10.9.42\nhazel 10.10.9.43\n"
@@ -208,6 +210,8 @@ def test_what_people_have_killed_at_every_point_and_given_up(lab: Lab, tmp_path:
         made.laptop.must(f"{adopt} --options")
         gum = made["gum"]
         assert "10.10.9.41" in gum.sh("getent hosts fir.node.nodeagent")
+        backups.wait_stack(made.machines.values(), "hazel")
+        first.sh("docker node rm ivy")
         assert_well(gum)
         assert len(json.loads(gum.sh("curl -s 127.0.0.1:8500/v1/agent/members"))) == 1
 
