@@ -19,7 +19,8 @@ These rules hold for every method, and an adapter has to keep them:
 - **Watches.** A method called `watch…` blocks until `stop` is set and runs in a thread of its own,
   beside the loop. It gets over errors by itself and goes on watching.
 
-Consul's protocol is in `consul_agent.py`, and those of Docker are in `engines.py`.
+Consul's protocol is in `consul_agent.py`, and those of Docker are in `engines.py` and
+`engine_images.py`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from typing import Any, Protocol
 from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.consul_agent import ConsulAgent
+from nodeagent.machine.engine_images import EngineImages
 from nodeagent.machine.engines import ClassicManager, ContainerEngine, EngineProgram, SwarmEngine
 from nodeagent.machine.model import (
     Callback,
@@ -434,6 +436,7 @@ class Host:
     images: Images
     systemd: Systemd
     engine: SwarmEngine  # the user's own
+    engine_images: EngineImages
     engine_program: EngineProgram
     system_engine: ContainerEngine
     consul: ConsulAgent

@@ -17,6 +17,7 @@ from nodeagent.machine.adapters.consul import LocalConsul
 from nodeagent.machine.adapters.dockerd import Dockerd
 from nodeagent.machine.adapters.downloads import Downloads, ImageFiles
 from nodeagent.machine.adapters.engine import DockerDaemon
+from nodeagent.machine.adapters.engine_images import DockerImages
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.manager import SwarmManager
 from nodeagent.machine.adapters.metadata import MetadataService
@@ -42,6 +43,7 @@ def this_machine() -> Host:
         images=ImageFiles(),
         systemd=SystemdManager(),
         engine=DockerDaemon(socket=paths.ENGINE_SOCKET, name="the Docker Engine"),
+        engine_images=DockerImages(socket=paths.ENGINE_SOCKET),
         engine_program=Dockerd(),
         system_engine=DockerDaemon(socket=paths.SYSTEM_ENGINE_SOCKET, name="the System Engine"),
         consul=LocalConsul(with_keys=WITH_KEYS),

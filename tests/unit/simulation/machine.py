@@ -19,6 +19,7 @@ from tests.unit.simulation.classic_manager import FakeManager
 from tests.unit.simulation.clock import FakeClock
 from tests.unit.simulation.consul import NODE_ID, FakeConsul
 from tests.unit.simulation.engine import FakeEngine, FakeProgram
+from tests.unit.simulation.engine_images import FakeEngineImages
 from tests.unit.simulation.files import FakeFiles, FakeImages, FakeWeb
 from tests.unit.simulation.network import FakeMetadata, FakeNetwork, FakeResolver
 from tests.unit.simulation.system_engine import FakeSystemEngine
@@ -70,6 +71,7 @@ class Machine:
         self.systemd = FakeSystemd(self)
         self.updater = FakeUpdater(self)
         self.engine = FakeEngine(self)
+        self.engine_images = FakeEngineImages()
         self.system_engine = FakeSystemEngine(self)
         self.consul = FakeConsul(self)
         self.manager = FakeManager(self)
@@ -84,6 +86,7 @@ class Machine:
             images=self.images,
             systemd=self.systemd,
             engine=self.engine,
+            engine_images=self.engine_images,
             engine_program=self.program,
             system_engine=self.system_engine,
             consul=self.consul,
