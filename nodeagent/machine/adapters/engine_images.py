@@ -30,6 +30,7 @@ QUIET_S = 10.0  # the Engine lists a container only some time after it has made 
 REFUSED_S = 600.0  # after which an image that the Engine would not remove is tried again
 TASK_LABEL = "com.docker.swarm.task.id"
 
+_NO_SPACE = "no space left on device"
 _PID_FILE = "run/docker.pid"
 _OWN_CONTAINERD = "run/docker/containerd/containerd.toml"  # there while dockerd runs one itself
 _SNAPSHOTTER = ["driver-type", "io.containerd.snapshotter.v1"]  # a row of `DriverStatus`
@@ -88,6 +89,8 @@ class DockerImages:
                     self._delete(name)
                 self._delete(image.id)
             except EngineRefusedError as error:
+                if _NO_SPACE in str(error):
+                    raise  # the Engine has dropped the name, and the next try needs no space
                 if error.status != http.client.NOT_FOUND:
                     log.warning("the image %s stays: %s", image.name, error)
                     self._refused_at[image.id] = time.monotonic()
@@ -168,9 +171,8 @@ class DockerImages:
         for entry in entries:
             id_ = entry["Id"]
             tags, digests = _names(entry)
-            if not (tags or digests or layout.is_containerd):
-                continue  # left by a build; or it is being pulled, and gets its names in a moment
-            if id_ not in self._is_pulled:
+            can_tell = bool(tags or digests) or layout.is_containerd
+            if can_tell and id_ not in self._is_pulled:
                 # Once for each image, so after a time-out the next call goes on with the rest.
                 with contextlib.suppress(EngineRefusedError):
                     details = self._get(f"/images/{id_}/json")  # by the newest API, for `Identity`

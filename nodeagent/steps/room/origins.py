@@ -43,9 +43,13 @@ class Origins:
         return f"{json.dumps(data)}\n"
 
     def undecided(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        """Return those of which only the list of services can tell whose they are."""
+        """Return those that are still to be judged.
+
+        Not one that shows nothing of itself: during a pull, an image is listed before its names.
+        """
         judged = self.by_hand.union(self.brought)
-        return [image for image in images if image.id not in judged]
+        new_images = [image for image in images if image.id not in judged]
+        return [image for image in new_images if image.is_pulled or image.tags or image.digests]
 
     def unused(self, images: Iterable[StoredImage]) -> list[StoredImage]:
         """Return those that the Swarm has brought and nothing here holds, the oldest first."""

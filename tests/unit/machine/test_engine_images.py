@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from nodeagent.errors import HostError
 from nodeagent.machine.adapters.engine_client import EngineClient, EngineRefusedError
 from nodeagent.machine.adapters.engine_images import DockerImages, is_pulled
 from nodeagent.machine.engine_images import ImageStore
@@ -53,7 +54,7 @@ class Engine:
     root: Path
     image: JsonObject
     status: list[list[str]] = field(default_factory=list)
-    refusal: int = 0
+    refusal: EngineRefusedError | None = None
     calls: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -72,7 +73,7 @@ class Engine:
         assert "force" not in parameters
         self.calls.append(f"DELETE {path.removeprefix('images/')}")
         if self.refusal:
-            raise EngineRefusedError(self.refusal, "conflict")
+            raise self.refusal
 
     def store(self) -> ImageStore:
         return self.adapter.store(Path("/containerd"))
@@ -137,6 +138,15 @@ def test_an_image_that_was_tagged_a_moment_ago_stays(engine: Engine) -> None:
 def test_a_refused_image_lets_others_have_their_turn(
     engine: Engine, status: int, is_held: bool
 ) -> None:
-    engine.refusal = status
+    engine.refusal = EngineRefusedError(status, "no")
     engine.adapter.remove(engine.store().images[0])
     assert engine.store().images[0].is_held == is_held
+
+
+def test_a_removal_that_had_no_space_is_tried_again(engine: Engine) -> None:
+    engine.refusal = EngineRefusedError(
+        500, "write .tmp-repositories.json: no space left on device"
+    )
+    with pytest.raises(HostError, match="no space left"):
+        engine.adapter.remove(engine.store().images[0])
+    assert not engine.store().images[0].is_held

@@ -82,6 +82,7 @@ def test_what_a_service_needs(
     assert bool(marks.of_services([swarm_service]) & marks.of_images([stored])) == is_needed
 
 
+NAMELESS = {"tags": (), "digests": (), "is_pulled": False}
 TASK = {"task_names": ("app:1",)}
 
 
@@ -94,6 +95,7 @@ TASK = {"task_names": ("app:1",)}
         pytest.param({**TASK, "is_pulled": False}, None, "by hand", id="built for a service"),
         pytest.param({}, None, "undecided", id="no container, and no word of services"),
         pytest.param({}, [service("app:1")], "brought", id="its task has no container yet"),
+        pytest.param(NAMELESS, [], "undecided", id="in the middle of its pull"),
         pytest.param({}, [], "by hand", id="pulled by hand"),
         pytest.param({"tags": ()}, [], "by hand", id="pulled by hand, by digest"),
         pytest.param({"task_names": (PINNED,)}, [service(PINNED)], "by hand", id="then pinned"),
@@ -124,6 +126,9 @@ BY_HAND = Origins(by_hand=frozenset({ONE.id}))
         pytest.param(BROUGHT, [image("app:1", tags=("app:my",))], BY_HAND, id="tagged by hand"),
         pytest.param(
             BROUGHT, [image("app:1", tags=())], Origins({ONE.id: ONE.tags}), id="its tag moves on"
+        ),
+        pytest.param(
+            BROUGHT, [image("app:1", **NAMELESS)], Origins({ONE.id: ONE.tags}), id="half removed"
         ),
         pytest.param(BY_HAND, [], Origins(), id="what has gone is forgotten"),
     ],
