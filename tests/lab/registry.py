@@ -6,10 +6,12 @@ import contextlib
 import hashlib
 import io
 import json
+import os
 import shutil
 import tarfile
 import tempfile
 import time
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +23,7 @@ PLACE = f"{GATEWAY}:5443"
 CONSUL = f"{PLACE}/consul:1"
 ACCOUNT = "node:a-canary"
 _SUITE = "bookworm"
+_OCI = "application/vnd.oci.image"
 
 
 def program() -> Path:
@@ -105,3 +108,54 @@ def rebuilt(archive: Path, target: Path) -> Path:
             info.size = len(content)
             new.addfile(info, io.BytesIO(content))
     return target
+
+
+def put_large(directory: Path, name: str, size_bytes: int) -> str:
+    """Give the registry in `directory` a new image, `REPOSITORY:TAG`; return its digest.
+
+    It is busybox below a layer of this size that no other image has. That layer is not compressed,
+    so it is as large on its way as on a disk. It is written straight into the registry's files, as
+    a hole: to push it would take more processor time than all that is tested.
+    """
+    repository, _, tag = name.partition(":")
+    top = directory / "images/docker/registry/v2"
+    with tarfile.open(images.box_archive()) as archive:
+        files = {member.name: archive.extractfile(member) for member in archive if member.isfile()}
+        contents = {path: file.read() for path, file in files.items() if file}
+    [box] = json.loads(contents["manifest.json"])
+    config = json.loads(contents[box["Config"]])
+
+    def link(place: str, digest: str) -> None:
+        file = top / "repositories" / repository / place / "link"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(digest, "utf-8")
+
+    def blob(kind: str, content: bytes, zeros: int = 0) -> dict[str, object]:
+        digest = hashlib.sha256(content)
+        digest.update(bytes(zeros))
+        digits = digest.hexdigest()
+        file = top / "blobs/sha256" / digits[:2] / digits / "data"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        if not file.exists():
+            file.write_bytes(content)
+            os.truncate(file, len(content) + zeros)
+        place = "_manifests/revisions" if kind.startswith("manifest") else "_layers"
+        link(f"{place}/sha256/{digits}", f"sha256:{digits}")
+        size = len(content) + zeros
+        return {"mediaType": f"{_OCI}.{kind}", "digest": f"sha256:{digits}", "size": size}
+
+    filling = tarfile.TarInfo(f"filling-{uuid.uuid4()}")
+    filling.size = size_bytes
+    layers = [blob("layer.v1.tar", contents[path]) for path in box["Layers"]]
+    layers.append(blob("layer.v1.tar", filling.tobuf(), size_bytes + tarfile.RECORDSIZE))
+    config["rootfs"]["diff_ids"] = [layer["digest"] for layer in layers]
+    config.pop("history", None)
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": f"{_OCI}.manifest.v1+json",
+        "config": blob("config.v1+json", json.dumps(config).encode()),
+        "layers": layers,
+    }
+    digest = str(blob("manifest.v1+json", json.dumps(manifest).encode())["digest"])
+    link(f"_manifests/tags/{tag}/current", digest)
+    return digest
