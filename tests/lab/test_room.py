@@ -1,6 +1,6 @@
 """A worker's disk of 4 GB, on which a service gets one image of 300 MB after the other.
 
-They come until they would have filled the disk, and the agent is woken after each. With
+They come until two have been removed, and the agent is woken after each. With
 `NODEAGENT_ROOM_MINUTES=60` one comes each minute for an hour, and the agent keeps its own pace. The
 tests go on from each other, on the same two machines.
 """
@@ -111,6 +111,9 @@ class Pair:
 
         self.wake_agent()
         wait_until(are_noted, ROUND_S, f"a note of {ids}")
+
+    def wait_newest_judged(self) -> None:
+        self.wait_judged(self.id_of(f"{registry.PLACE}/app@{self.versions[-1]}"))
 
     def wait_room(self) -> None:
         def has_room() -> bool | Waiting:
@@ -266,12 +269,15 @@ def test_the_disk_is_never_full(pair: Pair) -> None:
                 time.sleep(max(0.0, began + 60 * (number + 1) - time.monotonic()))
             else:
                 pair.wait_room()
+                if len(pair.versions) - len(pair.versions_left()) >= 2:
+                    break
     left = pair.versions_left()
     print(
         f"{len(pair.versions)} images in {time.monotonic() - began:.0f} s, {len(left)} left; "
         f"least free: {min(samples) // MB} MB in {len(samples)} samples"
     )
     assert min(samples) > 100 * MB
+    assert len(left) < len(pair.versions)
     assert left == pair.versions[-len(left) :], "the oldest go first"
     assert "no space left" not in pair.worker.journal("docker")
 
@@ -290,6 +296,7 @@ def test_with_never_it_fills_and_the_agent_gets_it_free_again(pair: Pair) -> Non
             return "no space left" in pair.worker.journal("docker")
 
         wait_until(lambda: pair.containers("app") - before or is_full(), 120, "a task or an error")
+        pair.wait_newest_judged()
         return is_full()
 
     assert any(is_full_after_one_more() for _ in range(6))
@@ -311,7 +318,7 @@ def test_what_is_needed_or_came_by_hand_outlasts_all_else(
     for _ in range(2):
         pair.deploy("app", pair.publish_version(), "--replicas 1")
         pair.wait_room()
-    pair.wait_judged(pair.id_of(f"{registry.PLACE}/app@{pair.versions[-1]}"))
+    pair.wait_newest_judged()
     lab.stop("registry")
     pair.worker.sh("docker container prune --force")
     spec = pair.worker.read(str(paths.SPEC))

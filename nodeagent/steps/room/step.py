@@ -4,7 +4,8 @@ An image goes only if the Swarm has brought it (origins.py), no container has it
 names it, now or after a rollback. A manager looks at the services itself, and a worker asks
 (questions.py). Without a fresh answer nothing is removed.
 
-The step never waits and never blocks: a node that is short of space is still ready.
+The step never waits and never blocks: a node that is short of space is still ready. With
+`keep_free: never` it still notes whose each image is, which could not be told later.
 """
 
 from __future__ import annotations
@@ -64,8 +65,8 @@ class RoomState:
 
     node: str
     now: float  # in s since 1970
-    store: ImageStore | None = None  # None with `keep_free: never`
-    noted: Origins = field(default_factory=Origins)
+    store: ImageStore
+    noted: Origins
     own_question: Entry = ABSENT
     open_questions: Mapping[str, Entry] = field(default_factory=dict)  # that a manager is to answer
     in_use: Marks | None = None  # by services; a manager lists them when it has a use for that
@@ -79,16 +80,14 @@ def observe(spec: Spec, host: Host) -> RoomState | None:
     keys = Keys(spec.key_prefix)
     node = host.network.hostname()
     own_key = questions.key_of(keys, node)
+    containerd_root = disks.root_of_containerd(host.files.read(disks.CONTAINERD_CONFIG))
     state = RoomState(
         node=node,
-        now=host.clock.now(),
+        store=host.engine_images.store(containerd_root),
+        noted=Origins.parse(host.files.read(origins.FILE)),
         own_question=host.consul.get(own_key).get(own_key, ABSENT),
+        now=host.clock.now(),  # last: the calls above may have taken long
     )
-    if spec.disk.free_share:
-        containerd_root = disks.root_of_containerd(host.files.read(disks.CONTAINERD_CONFIG))
-        store = host.engine_images.store(containerd_root)
-        noted = Origins.parse(host.files.read(origins.FILE))
-        state = replace(state, store=store, noted=noted, now=host.clock.now())
     if not (spec.is_server and info.swarm.is_manager):
         return state
     entries = host.consul.get(questions.prefix_of_all(keys))
@@ -115,10 +114,8 @@ def _own_plan(spec: Spec, state: RoomState) -> Plan:
     doubtful = _in_doubt(spec, state)
     if not doubtful and state.own_question != ABSENT:
         return change(DeleteKeys((key,), "withdraw the question about this node's images"))
-    store = state.store
-    if store is None:
-        return done("images stay: disk.keep_free is never")
 
+    store = state.store
     question = _question_about(doubtful, state)
     present = _origins_now(state.noted, store, question, state.now)
     unused = present.unused(store.images)
@@ -157,8 +154,6 @@ def _lacking_bytes(spec: Spec, store: ImageStore) -> float:
 def _in_doubt(spec: Spec, state: RoomState) -> list[StoredImage]:
     """Return the images of which this node has to know whether a service needs them."""
     store = state.store
-    if store is None:
-        return []
     present = state.noted.updated(store.images)
     images = present.undecided(store.images)
     if _lacking_bytes(spec, store) > 0:
@@ -203,6 +198,8 @@ def _summary(
     percent = 100 * store.free_bytes // max(store.size_bytes, 1)
     free = f"{percent}% of the disk of {store.directory} is free"
     wanted = spec.disk.keep_free
+    if not spec.disk.free_share:
+        return f"{free}; all images stay, for disk.keep_free is {wanted}"
     if _lacking_bytes(spec, store) <= 0:
         if not unused:
             return f"{free}; no image would go below {wanted}"

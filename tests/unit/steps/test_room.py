@@ -171,7 +171,6 @@ HELD = tuple(replace(each, is_held=True) for each in IMAGES)
 ROOMY = "done 20% of the disk of /data is free"
 CASES = {
     "no native Swarm": (None, ["done images are removed only in a native Swarm"]),
-    "never": (room.RoomState(node="w", now=NOW), ["done images stay: disk.keep_free is never"]),
     "with room, it tells what goes next": (
         state(20),
         [f"{ROOMY}; next to go below 20%, unless a service needs them: {ALL}"],
@@ -217,6 +216,14 @@ CASES = {
 @pytest.mark.parametrize(("observed", "lines"), CASES.values(), ids=CASES)
 def test_plan(observed: room.RoomState | None, lines: list[str]) -> None:
     assert plan_lines(room.diff(make_spec("worker"), observed)) == lines
+
+
+def test_with_never_images_are_only_noted() -> None:
+    spec = replace(make_spec("worker"), disk=Disk(keep_free="never"))
+    assert plan_lines(room.diff(spec, state(0, images=(ONE,)))) == [NOTE]
+    assert plan_lines(room.diff(spec, state(0))) == [
+        "done 0% of the disk of /data is free; all images stay, for disk.keep_free is never"
+    ]
 
 
 @pytest.mark.parametrize(("age_s", "is_pending"), [(1, True), (21, False)])
