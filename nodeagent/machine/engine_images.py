@@ -5,6 +5,7 @@ The rules that hold for all protocols are in `protocols.py`.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -44,10 +45,11 @@ class ImageStore:
 class EngineImages(Protocol):
     """The images of the user's Engine, which has to be running."""
 
-    def store(self, containerd_root: Path, /) -> ImageStore:
+    def store(self, containerd_root: Path, judged: Collection[str], /) -> ImageStore:
         """Describe them; the Engine is asked only after images or containers have come or gone.
 
         `containerd_root` is where the machine's containerd keeps its data, if the Engine uses that.
+        Of images whose ids are in `judged`, `is_pulled` may be left False: it costs a call each.
         """
 
     def remove(self, image: StoredImage) -> None:

@@ -11,7 +11,7 @@ import http.client
 import logging
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -57,10 +57,10 @@ class DockerImages:
         self._is_pulled: dict[str, bool] = {}  # by the image's id
         self._refused_at: dict[str, float] = {}  # by the image's id, and the monotonic clock
 
-    def store(self, containerd_root: Path) -> ImageStore:
+    def store(self, containerd_root: Path, judged: Collection[str]) -> ImageStore:
         with self._calls("list the images of"):
             layout = self._present_layout(containerd_root)
-            images = self._present_images(layout)
+            images = self._present_images(layout, judged)
         try:
             disk = os.statvfs(layout.directory)
         except OSError as error:
@@ -145,17 +145,17 @@ class DockerImages:
         database = directory / "io.containerd.metadata.v1.bolt/meta.db"
         return _Layout(directory, (containers, database), is_containerd=True)
 
-    def _present_images(self, layout: _Layout) -> tuple[StoredImage, ...]:
+    def _present_images(self, layout: _Layout, judged: Collection[str]) -> tuple[StoredImage, ...]:
         """Return the last listing if the signs are as they were before it, or else a new one."""
         signs = tuple(map(_changed_at, layout.signs))
         if self._listing is not None and self._listing[0] == signs:
             return self._listing[1]
         is_quiet = abs(time.time() - max(signs)) > QUIET_S
-        images = self._list(layout)
+        images = self._list(layout, judged)
         self._listing = (signs, images) if is_quiet else None
         return images
 
-    def _list(self, layout: _Layout) -> tuple[StoredImage, ...]:
+    def _list(self, layout: _Layout, judged: Collection[str]) -> tuple[StoredImage, ...]:
         """List the images before the containers: what uses an image comes after it."""
         entries = self._get("images/json", all=1)
         containers = self._get("containers/json", all=1)
@@ -172,7 +172,7 @@ class DockerImages:
             id_ = entry["Id"]
             tags, digests = _names(entry)
             can_tell = bool(tags or digests) or layout.is_containerd
-            if can_tell and id_ not in self._is_pulled:
+            if can_tell and id_ not in judged and id_ not in self._is_pulled:
                 # Once for each image, so after a time-out the next call goes on with the rest.
                 with contextlib.suppress(EngineRefusedError):
                     details = self._get(f"/images/{id_}/json")  # by the newest API, for `Identity`

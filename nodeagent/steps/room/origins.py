@@ -42,12 +42,16 @@ class Origins:
         data = {"brought": list(self.brought.items()), "by_hand": sorted(self.by_hand)}
         return f"{json.dumps(data)}\n"
 
+    @property
+    def judged(self) -> frozenset[str]:
+        return self.by_hand.union(self.brought)
+
     def undecided(self, images: Iterable[StoredImage]) -> list[StoredImage]:
         """Return those that are still to be judged.
 
         Not one that shows nothing of itself: during a pull, an image is listed before its names.
         """
-        judged = self.by_hand.union(self.brought)
+        judged = self.judged
         new_images = [image for image in images if image.id not in judged]
         return [image for image in new_images if image.is_pulled or image.tags or image.digests]
 

@@ -81,10 +81,11 @@ def observe(spec: Spec, host: Host) -> RoomState | None:
     node = host.network.hostname()
     own_key = questions.key_of(keys, node)
     containerd_root = disks.root_of_containerd(host.files.read(disks.CONTAINERD_CONFIG))
+    noted = Origins.parse(host.files.read(origins.FILE))
     state = RoomState(
         node=node,
-        store=host.engine_images.store(containerd_root),
-        noted=Origins.parse(host.files.read(origins.FILE)),
+        store=host.engine_images.store(containerd_root, noted.judged),
+        noted=noted,
         own_question=host.consul.get(own_key).get(own_key, ABSENT),
         now=host.clock.now(),  # last: the calls above may have taken long
     )

@@ -75,8 +75,8 @@ class Engine:
         if self.refusal:
             raise self.refusal
 
-    def store(self) -> ImageStore:
-        return self.adapter.store(Path("/containerd"))
+    def store(self, *judged: str) -> ImageStore:
+        return self.adapter.store(Path("/containerd"), judged)
 
 
 @pytest.fixture
@@ -97,6 +97,11 @@ def test_at_rest_the_engine_is_not_asked(engine: Engine) -> None:
     engine.store()
     engine.store()  # the Engine may not have listed that container yet
     assert engine.calls == ["images/json", "containers/json"] * 2
+
+
+def test_a_new_process_does_not_inspect_what_has_been_judged(engine: Engine) -> None:
+    engine.store(ID)
+    assert engine.calls == ["info", "images/json", "containers/json"]
 
 
 @pytest.mark.parametrize(

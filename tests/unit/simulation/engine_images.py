@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,7 +18,7 @@ class FakeEngineImages:
     images: list[StoredImage] = field(default_factory=list)
     other_bytes: int = 10 * GB  # what else is on the disk
 
-    def store(self, _containerd_root: Path) -> ImageStore:
+    def store(self, _containerd_root: Path, _judged: Collection[str]) -> ImageStore:
         used_bytes = self.other_bytes + sum(image.size_bytes for image in self.images)
         return ImageStore(
             directory=Path("/var/lib/docker"),
