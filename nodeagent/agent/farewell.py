@@ -33,6 +33,7 @@ AT_SHUTDOWN = RunBeside(
     (
         "RemainAfterExit=yes",
         f"After={paths.ENGINE_UNIT} {paths.CONSUL_UNIT} {paths.DNS_UNIT} containerd.service",
+        f"After={paths.UPDATE_UNIT}",  # the agent, which runs on, would take its end for a failure
         'ExecStop=-/bin/sh -c "{}"'.format(_AT_STOP.replace('"', '\\"')),
         f"TimeoutStopSec={asking.GOING_DOWN_S + asking.ENDING_S + 10}",
     ),

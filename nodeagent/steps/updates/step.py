@@ -271,6 +271,8 @@ def _take_turn(spec: Spec, state: UpdatesState) -> Plan | None:
         if state.unit.active == "inactive":  # it was looking for updates, or the power was cut
             return change(begin)
         return wait("this node's updates to be made")
+    if state.unit.active == "activating":  # it has noted its work, and has yet to end
+        return wait("this node's updates to be made")
     if _needs_reboot(spec, state):
         return change(Reboot(paths.REBOOT_ASKED, "its updates need that"))
     return wait("the Engine to run after its update")

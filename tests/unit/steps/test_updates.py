@@ -12,13 +12,14 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.changes import RemoveFile
+from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.cycle import Cycle
-from nodeagent.machine.model import Unit
+from nodeagent.machine.model import Entry, Unit
 from nodeagent.machine.updater import Upgrade
 from nodeagent.operations import update_list
 from nodeagent.steps.updates import step, turns, window
 from nodeagent.steps.updates.records import Report, Turn, Work
-from nodeagent.steps.updates.step import GUARDS, STEP
+from nodeagent.steps.updates.step import GUARDS, STEP, UpdatesState
 from nodeagent.steps.updates.turns import LATE_S
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle
@@ -174,6 +175,24 @@ def test_what_takes_a_reboot(update: Upgrade, reboots: int) -> None:
     make_due(world, update)
     assert run_until_updated(world) == ORDER
     assert {machine.systemd.reboots for machine in world.machines.values()} == {reboots}
+
+
+@pytest.mark.parametrize(("active", "reboots"), [("activating", False), ("inactive", True)])
+def test_the_reboot_does_not_end_the_unit_that_asks_for_it(active: str, reboots: bool) -> None:
+    state = UpdatesState(
+        node="worker21",
+        guards={},
+        is_known=True,
+        work=Work(turn=7, reboot_in="this"),
+        unit=Unit("loaded", active),
+        boot_id="this",
+        turn=Turn(number=7, node="worker21", phase="update"),
+    )
+    spec = make_spec("worker", updates="{window: never}")
+    [report] = STEP.diff(spec, state).changes
+    assert isinstance(report, UpdateRecord)
+    plan = STEP.diff(spec, replace(state, entries={report.key: Entry(report.value, 1)}))
+    assert ["reboot" in str(change) for change in plan.changes] == [True] * reboots
 
 
 def test_only_what_the_spec_names_is_updated() -> None:
