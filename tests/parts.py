@@ -12,7 +12,7 @@ from collections.abc import Mapping
 #: the lab's files but test_cluster.py, and elsewhere what is marked `full`.
 SECONDS: Mapping[str, int] = {
     "lab/test_addresses.py": 300,
-    "lab/test_adopt.py": 1200,
+    "lab/test_adopt.py": 1400,
     "lab/test_all_at_once.py": 200,
     "lab/test_attacks.py": 250,
     "lab/test_backups.py": 450,
@@ -32,7 +32,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_diagnose_harmless.py": 200,
     "lab/test_dns.py": 420,
     "contract/test_dockerd.py": 120,
-    "lab/test_drain.py": 2700,
+    "lab/test_drain.py": 2900,
     "lab/test_droplet.py": 1500,
     "contract/test_engine.py": 60,
     "lab/test_engine_options.py": 800,
@@ -72,6 +72,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_reset.py": 130,
     "lab/test_restore.py": 1150,
     "lab/test_rolling.py": 300,
+    "lab/test_room.py": 350,
     "lab/test_rotation.py": 230,
     "lab/test_rows.py": 220,
     "lab/test_secrets.py": 150,

@@ -22,9 +22,12 @@ class Pace:
     _known_at: float = 0.0
 
     def count(self, began: float, ended: float) -> None:
-        """Take a round into account."""
+        """Take a round into account.
+
+        Only the last one is rested for: after a long boot, a node that goes must not have to wait.
+        """
         self._earn(began)
-        self._left_s -= ended - began
+        self._left_s = max(self._left_s, 0.0) - (ended - began)
         self._known_at = ended
 
     def rest_s(self, now: float) -> float:

@@ -143,7 +143,7 @@ def _switch(lock: Autolock, *, is_as_found: bool) -> None:
 
     def is_over(cycle: Cycle) -> bool:
         was_locked = "state is locked" in cycle.sentence and bool(lock.key.reveal())
-        lock.open()
+        lock.unlock()
         return cycle.is_ready or (cycle.is_blocked and not was_locked)
 
     def converge() -> Cycle:

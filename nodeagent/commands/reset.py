@@ -59,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
             hint = "systemctl disable --now nodeagent"
             raise RefusedError(f"the agent is running and would create it all again: {hint}")
         reset.check(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
-        cycle = reset.reset(host, lambda _result: lock.open())
+        cycle = reset.reset(host, lambda _result: lock.unlock())
     for result in cycle.results:
         print(f"{result.name}: {result.sentence}")
     return exit_code(cycle)

@@ -20,8 +20,6 @@ from nodeagent.machine import json_text
 if TYPE_CHECKING:
     from nodeagent.spec.spec import Consul
 
-_ADDRESS = "CONSUL_HTTP_ADDR"
-
 
 def add_to(verbs: Any) -> None:
     add_verb(
@@ -82,15 +80,15 @@ def run_consul(arguments: argparse.Namespace) -> int:
     command = [str(paths.CONSUL_BINARY)]
     if _own_consul().runtime == "container":
         system_engine = f"--host=unix://{paths.SYSTEM_ENGINE_SOCKET}"
-        inside = ("exec", "--interactive", f"--env={CONSUL_TOKEN}", f"--env={_ADDRESS}")
-        command = ["docker", system_engine, *inside, CONTAINER, "consul"]
+        inside = ("exec", "--interactive", f"--env={CONSUL_TOKEN}", CONTAINER, "consul")
+        command = ["docker", system_engine, *inside]
     try:
         text = LocalFiles().read(paths.CONSUL_TOKENS)
         tokens = json_text.parse(text or '{"token": ""}')
         # In the environment, for anybody can read another's arguments.
         environment = {**os.environ, CONSUL_TOKEN: str(tokens["token"])}
         if paths.CONSUL_OFFSET:
-            environment[_ADDRESS] = paths.CONSUL_HTTP
+            environment["CONSUL_HTTP_ADDR"] = paths.CONSUL_HTTP
         command += arguments.words
         os.execvpe(command[0], command, environment)
     except (OSError, ValueError, KeyError, TypeError) as error:

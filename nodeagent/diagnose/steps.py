@@ -37,6 +37,7 @@ STEP_LAYERS = {
     "members": "swarm",
     "labels": "swarm",
     "drain": "swarm",
+    "room": "use",
 }
 MAX_CAUSE = 160  # characters; the evidence has all of a step's sentence
 _TO_COME = ("changing", "due", "held")  # states of a step that has something to do, and will
@@ -172,7 +173,8 @@ def due_sentence(facts: Facts) -> str:
     if not _is_at_work(facts):
         return ""
     for step in all_steps(facts):
-        if step["state"] == "due" and step["name"] != "install":
+        # `room` has something to note after each new image, and the node is no worse for that.
+        if step["state"] == "due" and step["name"] not in ("install", "room"):
             return f"the agent to {step['sentence']}"
     return ""
 

@@ -511,7 +511,8 @@ def glance_at_consul(host: Host) -> Host:
             found |= _below(entries_by_prefix[covering], prefix)
         return found
 
-    consul = _remembering(host.consul, "members", "tokens", "policies")
+    questions = ("members", "voters", "passing", "registrations", "tokens", "policies")
+    consul = _remembering(host.consul, *questions)
     consul = _with_answers(consul, get=get)
     return replace(host, consul=consul)
 

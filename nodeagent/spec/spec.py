@@ -482,6 +482,9 @@ def _cross_check(spec: Any, complain: Complain) -> None:
     if spec.swarm.mode == "classic" and not spec.is_secured:
         hint = "the Engine's port opens with mutual TLS or not at all: leave `security` out"
         complain("swarm.mode", "is classic, which needs security", hint)
+    if spec.consul.port_offset and spec.swarm.mode != "native":
+        hint = "a classic Swarm looks for Consul on the usual port: add `swarm: {mode: native}`"
+        complain("consul.port_offset", "needs a native Swarm", hint)
     _check_agent(spec.agent, spec.join, complain)
     if spec.ports.networks and spec.ports.public is None:
         hint = "list the ports that everybody is to reach, or write `public: []` for none"

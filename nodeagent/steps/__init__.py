@@ -25,6 +25,7 @@ from nodeagent.steps import (
 from nodeagent.steps.adoption import deferred
 from nodeagent.steps.classic import port, signing
 from nodeagent.steps.drain import step as drain
+from nodeagent.steps.room import step as room
 from nodeagent.steps.updates import step as updates
 
 STEPS: tuple[Step, ...] = (
@@ -47,4 +48,5 @@ STEPS: tuple[Step, ...] = (
     drain.STEP,
     deferred(restart.STEP),
     updates.STEP,
+    room.STEP,
 )

@@ -41,77 +41,33 @@ def assert_well(machine: Machine) -> None:
     assert said.returncode == 0, said.stdout
 
 
-def make_five(made: Handmade) -> None:
-    """Three managers that also work, two workers, and a client that we cannot log in to."""
-    for name, address in {**MANAGERS, **WORKERS}.items():
-        made.add(name, address)
-    made.add("asks", "10.10.9.30", ssh=False)
-    made.wait_engines()
-    first = made["alder"]
-    pool = "--default-addr-pool=10.77.0.0/16"
-    first.sh(f"docker swarm init --autolock {pool} --advertise-addr={first.address}", timeout_s=60)
-    for name in ("birch", "cedar"):
-        made.join(name, "alder", "manager", f"--advertise-addr={made[name].address}")
-    # One has been there before, drained and with a label, and has joined again.
-    made.join("elder", "alder", "worker")
-    first.sh("docker node update --availability=drain --label-add=old=yes elder")
-    made["elder"].sh("docker swarm leave", timeout_s=60)
-    for name in (*WORKERS, "asks"):
-        made.join(name, "alder", "worker")
-    traffic.make_network(first, made["asks"])
-    backups.deploy(first, "daisy")
-    first.sh(WATCHER)
-    backups.wait_stack(made.machines.values(), "daisy")
-    first.sh("docker node update --availability=pause asks")
-    for name, replicas in REPLICAS.items():
-        traffic.create(first, name, replicas=replicas)
-    traffic.start_client(made["asks"], *REPLICAS)
-
-
-def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Path) -> None:
+def test_one_manager_by_itself(lab: Lab, tmp_path: Path) -> None:
     with handmade(lab, tmp_path) as made:
-        make_five(made)
-        name_consul(made)
-        first = made["alder"]
-        five = [made[name] for name in (*WORKERS, *MANAGERS)]
-        swarm, containers, files = swarm_of(first), made.containers(), made.files()
+        made.add("juniper", "10.10.9.51", ssh=False)
+        made.wait_engines()
+        machine = made["juniper"]
+        file = cluster.cluster_file(lab, servers=1, join=[machine.address])
+        for staged in userdata.files_of(cluster.user_data(file, "server"))[:2]:
+            machine.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
+        machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
+        adopt, options = pages.printed("moving.md", "adopt --spec").splitlines()
+        adopt = f"cd /root; {adopt.replace('nodeagent-….pyz', 'nodeagent.pyz')}"
+        assert "no member of a Swarm" in machine.sh(f"{adopt} 2>&1", check=False, timeout_s=120)
 
-        said = " ".join(made.laptop.must(command("--plan", first)).split())
-        assert "cedar at 10.10.9.13: to be a server" in said
-        assert "asks: left out, for it is not reached" in said
-        assert "The old entry of elder, which is down, will be removed." in said
-        assert "alder, birch, cedar, daisy, elder: dns, log-driver, log-opts" in said
-        assert_without_nodeagent(made)
-
-        with traffic.counting(made["asks"]) as answers:
-            made.laptop.must(command("", first))
-            print(made["daisy"].sh("nodeagent status"))
-            first.sh("nodeagent backup --now", timeout_s=120)
-            assert_well(made["daisy"])
-        print("adopted:", answers)
-        assert not answers.failed, answers.failed
-        assert (made.containers(), made.files(), swarm_of(first)) == (containers, files, swarm)
-
-        with traffic.counting(made["asks"]) as answers:
-            made.laptop.must(command("--options", first))
-        print("options:", answers)
-        assert not answers.failed, answers.failed
-        for machine in five:
-            options = json.loads(machine.read(str(paths.DAEMON_JSON)))
-            assert options.keys() == {"max-concurrent-downloads", "dns", "log-driver", "log-opts"}
-        backups.wait_stack(five, "daisy")
-        assert_well(made["daisy"])
-        wait_swarm(first, swarm)
-
-        for machine in five:
-            print(machine.sh("nodeagent reset --drop-secrets", timeout_s=400))
-        for name in MANAGERS:
-            assert cluster.swarm(made[name])["LocalNodeState"] == "active", name
-        backups.wait_stack(five, "daisy")
-        traffic.wait_running(first, {**REPLICAS, "watcher": 6})
-        wait_swarm(first, swarm)
+        machine.sh(f"docker swarm init --advertise-addr={machine.address}; {WATCHER}", timeout_s=60)
+        traffic.wait_running(machine, {"watcher": 1})
+        swarm, containers, files = swarm_of(machine), made.containers(), made.files()
+        machine.sh(adopt, timeout_s=120)
+        cluster.wait_ready([machine])
+        assert_well(machine)
+        assert (made.containers(), made.files(), swarm_of(machine)) == (containers, files, swarm)
+        machine.sh(options, timeout_s=300)
+        assert made.files() != files
+        assert_well(machine)
+        machine.sh("nodeagent adopt --as-found", timeout_s=300)
         assert made.files() == files
-        assert_without_nodeagent(made)
+        traffic.wait_running(machine, {"watcher": 1})
+        wait_swarm(machine, swarm)
 
 
 #: Stands before ssh. Of each command that changes something or waits, it kills the caller once
@@ -150,7 +106,8 @@ def make_odd(made: Handmade) -> None:
     made["gum"].sh(NAT)
     for name in ("fir", "hazel"):
         made[name].sh("ip route add 198.51.100.42 via 10.10.9.42")
-    made.join("gum", "fir", "manager", "--advertise-addr=198.51.100.42")
+    options = "--advertise-addr=198.51.100.42 --data-path-addr=10.10.9.42"
+    made.join("gum", "fir", "manager", options)
     for name in ("hazel", "ivy"):
         made.join(name, "fir", "worker")
     made["ivy"].sh("docker swarm leave", timeout_s=60)
@@ -227,30 +184,74 @@ def test_what_people_have_killed_at_every_point_and_given_up(lab: Lab, tmp_path:
         traffic.wait_running(first, {"watcher": 3})
 
 
-def test_one_manager_by_itself(lab: Lab, tmp_path: Path) -> None:
-    with handmade(lab, tmp_path) as made:
-        made.add("juniper", "10.10.9.51", ssh=False)
-        made.wait_engines()
-        machine = made["juniper"]
-        file = cluster.cluster_file(lab, servers=1, join=[machine.address])
-        for staged in userdata.files_of(cluster.user_data(file, "server"))[:2]:
-            machine.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
-        machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
-        adopt, options = pages.printed("moving.md", "adopt --spec").splitlines()
-        adopt = f"cd /root; {adopt.replace('nodeagent-….pyz', 'nodeagent.pyz')}"
-        assert "no member of a Swarm" in machine.sh(f"{adopt} 2>&1", check=False, timeout_s=120)
+def make_five(made: Handmade) -> None:
+    """Three managers that also work, two workers, and a client that we cannot log in to."""
+    for name, address in {**MANAGERS, **WORKERS}.items():
+        made.add(name, address)
+    made.add("asks", "10.10.9.30", ssh=False)
+    made.wait_engines()
+    first = made["alder"]
+    pool = "--default-addr-pool=10.77.0.0/16"
+    first.sh(f"docker swarm init --autolock {pool} --advertise-addr={first.address}", timeout_s=60)
+    for name in ("birch", "cedar"):
+        made.join(name, "alder", "manager", f"--advertise-addr={made[name].address}")
+    # One has been there before, drained and with a label, and has joined again.
+    made.join("elder", "alder", "worker")
+    first.sh("docker node update --availability=drain --label-add=old=yes elder")
+    made["elder"].sh("docker swarm leave", timeout_s=60)
+    for name in (*WORKERS, "asks"):
+        made.join(name, "alder", "worker")
+    traffic.make_network(first, made["asks"])
+    backups.deploy(first, "daisy")
+    first.sh(WATCHER)
+    backups.wait_stack(made.machines.values(), "daisy")
+    first.sh("docker node update --availability=pause asks")
+    for name, replicas in REPLICAS.items():
+        traffic.create(first, name, replicas=replicas)
+    traffic.start_client(made["asks"], *REPLICAS)
 
-        machine.sh(f"docker swarm init --advertise-addr={machine.address}; {WATCHER}", timeout_s=60)
-        traffic.wait_running(machine, {"watcher": 1})
-        swarm, containers, files = swarm_of(machine), made.containers(), made.files()
-        machine.sh(adopt, timeout_s=120)
-        cluster.wait_ready([machine])
-        assert_well(machine)
-        assert (made.containers(), made.files(), swarm_of(machine)) == (containers, files, swarm)
-        machine.sh(options, timeout_s=300)
-        assert made.files() != files
-        assert_well(machine)
-        machine.sh("nodeagent adopt --as-found", timeout_s=300)
+
+def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Path) -> None:
+    with handmade(lab, tmp_path) as made:
+        make_five(made)
+        name_consul(made)
+        first = made["alder"]
+        five = [made[name] for name in (*WORKERS, *MANAGERS)]
+        swarm, containers, files = swarm_of(first), made.containers(), made.files()
+
+        said = " ".join(made.laptop.must(command("--plan", first)).split())
+        assert "cedar at 10.10.9.13: to be a server" in said
+        assert "asks: left out, for it is not reached" in said
+        assert "The old entry of elder, which is down, will be removed." in said
+        assert "alder, birch, cedar, daisy, elder: dns, log-driver, log-opts" in said
+        assert_without_nodeagent(made)
+
+        with traffic.counting(made["asks"]) as answers:
+            made.laptop.must(command("", first))
+            print(made["daisy"].sh("nodeagent status"))
+            first.sh("nodeagent backup --now", timeout_s=120)
+            assert_well(made["daisy"])
+        print("adopted:", answers)
+        assert not answers.failed, answers.failed
+        assert (made.containers(), made.files(), swarm_of(first)) == (containers, files, swarm)
+
+        with traffic.counting(made["asks"]) as answers:
+            made.laptop.must(command("--options", first))
+        print("options:", answers)
+        assert not answers.failed, answers.failed
+        for machine in five:
+            options = json.loads(machine.read(str(paths.DAEMON_JSON)))
+            assert options.keys() == {"max-concurrent-downloads", "dns", "log-driver", "log-opts"}
+        backups.wait_stack(five, "daisy")
+        assert_well(made["daisy"])
+        wait_swarm(first, swarm)
+
+        for machine in five:
+            print(machine.sh("nodeagent reset --drop-secrets", timeout_s=400))
+        for name in MANAGERS:
+            assert cluster.swarm(made[name])["LocalNodeState"] == "active", name
+        backups.wait_stack(five, "daisy")
+        traffic.wait_running(first, {**REPLICAS, "watcher": 6})
+        wait_swarm(first, swarm)
         assert made.files() == files
-        traffic.wait_running(machine, {"watcher": 1})
-        wait_swarm(machine, swarm)
+        assert_without_nodeagent(made)

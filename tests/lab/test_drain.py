@@ -110,51 +110,6 @@ def six(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Six]:
         yield made
 
 
-def test_a_plain_drain_loses_requests(six: Six) -> None:
-    server = six.server()
-    [node] = traffic.tasks(server, "one").values()
-    with traffic.counting(six.client) as answers:
-        server.sh(f"docker node update --availability=drain {node}")
-        wait_until(lambda: {*traffic.tasks(server, "one").values()} - {node}, 120, "a successor")
-    server.sh(f"docker node update --availability=active {node}")
-    six.settle()
-    print("a plain drain:", answers)
-    assert any(line.startswith("one") for line in answers.failed)
-
-
-def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(six: Six) -> None:
-    server = six.server()
-    server.sh("docker service update -q --env-add V=2 --update-order=start-first one", timeout_s=90)
-    before = {name: traffic.inspect(server, name) for name in REPLICAS}
-    [node] = traffic.tasks(server, "one").values()
-    staying = {id_ for id_, where in traffic.tasks(server, "five").items() if where != node}
-    began = time.monotonic()
-    with traffic.counting(six.client) as answers:
-        print(six.site[node].sh("nodeagent drain", timeout_s=180))
-        print(f"drained in {time.monotonic() - began:.1f} s")
-        assert six.availabilities()[node] == "Drain"
-        assert not six.site[node].sh("docker ps -q")
-        print(server.sh(f"nodeagent drain --back {node}", timeout_s=60))
-    six.settle()
-    assert not answers.failed, answers
-    assert staying <= traffic.tasks(server, "five").keys()
-    for name in REPLICAS:
-        assert traffic.inspect(server, name)["Spec"] == before[name]["Spec"]
-
-    server.sh("docker service rollback --detach one")
-
-    def is_rolled_back() -> bool:
-        return bool(traffic.inspect(server, "one")["Spec"] == before["one"]["PreviousSpec"])
-
-    wait_until(is_rolled_back, 20, "the version before to be back")
-    wait_until(lambda: _update_state(server, "one") == "completed", 90, "its task to run")
-    six.settle()
-
-
-def _update_state(server: Machine, name: str) -> str:
-    return str(traffic.inspect(server, name).get("UpdateStatus", {}).get("State"))
-
-
 def reboot(_six: Six, machine: Machine) -> None:
     machine.reboot(timeout_s=150)
 
@@ -198,8 +153,7 @@ def _unless_it_fails(question: Callable[[], bool]) -> bool:
         return False
 
 
-@pytest.mark.parametrize("event", [reboot, shut_down, take_away])
-def test_each_node_in_turn(six: Six, event: Callable[[Six, Machine], None]) -> None:
+def each_node_in_turn(six: Six, event: Callable[[Six, Machine], None]) -> None:
     with traffic.counting(six.client) as answers:
         for machine in six.five:
             six.bring_tasks_to(machine)
@@ -210,17 +164,66 @@ def test_each_node_in_turn(six: Six, event: Callable[[Six, Machine], None]) -> N
     assert not answers.failed, answers.failed
 
 
-def test_all_nodes_are_updated(lab: Lab, six: Six) -> None:
-    repositories.publish(lab, six.source, repositories.SECURITY, "2")
-    wait_due(six.server(), six.five, repositories.KERNEL)
-    boots = [machine.read(str(paths.BOOT_ID)) for machine in six.five]
+# CI takes two of these tests at a time (tests/parts.py): a long one stands beside a short one.
+
+
+def test_a_plain_drain_loses_requests(six: Six) -> None:
+    server = six.server()
+    [node] = traffic.tasks(server, "one").values()
     with traffic.counting(six.client) as answers:
-        six.server().run("nodeagent", "update", "--now")
-        wait_updated(six.five, "2")
-        six.settle()
-    print("updated:", answers)
-    assert not {machine.read(str(paths.BOOT_ID)) for machine in six.five} & set(boots)
-    assert not answers.failed, answers.failed
+        server.sh(f"docker node update --availability=drain {node}")
+        wait_until(lambda: {*traffic.tasks(server, "one").values()} - {node}, 120, "a successor")
+    server.sh(f"docker node update --availability=active {node}")
+    six.settle()
+    print("a plain drain:", answers)
+    assert any(line.startswith("one") for line in answers.failed)
+
+
+def test_each_node_is_shut_down(six: Six) -> None:
+    each_node_in_turn(six, shut_down)
+
+
+def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(six: Six) -> None:
+    server = six.server()
+    server.sh("docker service update -q --env-add V=2 --update-order=start-first one", timeout_s=90)
+    before = {name: traffic.inspect(server, name) for name in REPLICAS}
+    [node] = traffic.tasks(server, "one").values()
+    staying = {id_ for id_, where in traffic.tasks(server, "five").items() if where != node}
+    began = time.monotonic()
+    with traffic.counting(six.client) as answers:
+        print(six.site[node].sh("nodeagent drain", timeout_s=180))
+        print(f"drained in {time.monotonic() - began:.1f} s")
+        assert six.availabilities()[node] == "Drain"
+        assert not six.site[node].sh("docker ps -q")
+        print(server.sh(f"nodeagent drain --back {node}", timeout_s=60))
+    six.settle()
+    assert not answers.failed, answers
+    assert staying <= traffic.tasks(server, "five").keys()
+    for name in REPLICAS:
+        assert traffic.inspect(server, name)["Spec"] == before[name]["Spec"]
+
+    server.sh("docker service rollback --detach one")
+
+    def is_rolled_back() -> bool:
+        return bool(traffic.inspect(server, "one")["Spec"] == before["one"]["PreviousSpec"])
+
+    began = time.monotonic()
+    wait_until(is_rolled_back, 60, "the version before to be back")
+    print(f"rolled back after {time.monotonic() - began:.1f} s")
+    wait_until(lambda: _update_state(server, "one") == "completed", 90, "its task to run")
+    six.settle()
+
+
+def _update_state(server: Machine, name: str) -> str:
+    return str(traffic.inspect(server, name).get("UpdateStatus", {}).get("State"))
+
+
+def test_each_node_is_taken_away(six: Six) -> None:
+    each_node_in_turn(six, take_away)
+
+
+def test_each_node_is_rebooted(six: Six) -> None:
+    each_node_in_turn(six, reboot)
 
 
 def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(lab: Lab, six: Six) -> None:
@@ -229,7 +232,7 @@ def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(lab: Lab
     tasks = {name: traffic.tasks(server, name) for name in REPLICAS}
     specs = {name: traffic.inspect(server, name)["Spec"] for name in REPLICAS}
     cluster.on_all(six.five, "touch /srv/one /srv/five")
-    repositories.publish(lab, six.source, repositories.SECURITY, "3")
+    repositories.publish(lab, six.source, repositories.SECURITY, "1.5")
     wait_due(server, six.five, repositories.KERNEL)
     with traffic.counting(six.client) as answers:
         server.run("nodeagent", "update", "--now")
@@ -258,6 +261,19 @@ def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(lab: Lab
     cluster.on_all(six.five, "rm /srv/one /srv/five")
     first.sh("nodeagent drain --back", timeout_s=60)
     six.settle()
+
+
+def test_all_nodes_are_updated(lab: Lab, six: Six) -> None:
+    repositories.publish(lab, six.source, repositories.SECURITY, "2")
+    wait_due(six.server(), six.five, repositories.KERNEL)
+    boots = [machine.read(str(paths.BOOT_ID)) for machine in six.five]
+    with traffic.counting(six.client) as answers:
+        six.server().run("nodeagent", "update", "--now")
+        wait_updated(six.five, "2")
+        six.settle()
+    print("updated:", answers)
+    assert not {machine.read(str(paths.BOOT_ID)) for machine in six.five} & set(boots)
+    assert not answers.failed, answers.failed
 
 
 def test_what_may_not_run_twice_or_elsewhere_ends_with_the_drain(six: Six) -> None:

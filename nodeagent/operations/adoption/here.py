@@ -68,7 +68,7 @@ class Autolock:
                 return cls(host, host.engine.swarm_unlock_key())
         return cls(host)
 
-    def open(self) -> None:
+    def unlock(self) -> None:
         """Return when an Engine that was restarted is unlocked, or after LEADER_S."""
         for _ in _attempts(self.host, LEADER_S) if self.key.reveal() else ():
             with contextlib.suppress(HostError):

@@ -546,6 +546,13 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
     assert diagnose.diagnose(busy, only=["consul.config"]).outcome == "converging"
 
 
+@pytest.mark.parametrize(("name", "outcome"), [("room", "ok"), ("services", "converging")])
+def test_a_new_image_is_nothing_to_wait_for(name: str, outcome: str) -> None:
+    due = {"name": name, "state": "due", "sentence": "note something", "fix": ""}
+    case = Case("", "", "", {"steps": [due]})
+    assert diagnose.diagnose(facts_of(case)).outcome == outcome
+
+
 def test_a_port_that_answers_again_is_not_blamed_by_an_old_look_of_consuls() -> None:
     refused = "dial tcp 10.10.0.11:2377: connect: connection refused"
     critical = {"nodeagent:swarm-manager": {"status": "critical", "output": refused}}

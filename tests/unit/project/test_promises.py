@@ -34,6 +34,14 @@ SHOWN_BY = {
             services::off_keeps_it_away
             services::names_tags_and_metadata_by_variables_and_labels""",
     },
+    "disk.md": {
+        "Room on the disk": """
+            room::the_disk_is_never_full
+            room::with_never_it_fills_and_the_agent_gets_it_free_again""",
+        "What stays": "room::what_is_needed_or_came_by_hand_outlasts_all_else",
+        "See what goes next": "room::plan_names_an_image_while_there_is_room",
+        "Limits": "room::what_is_needed_or_came_by_hand_outlasts_all_else",
+    },
     "updates.md": {
         "Updates": """
             updates::all_kinds_of_updates_one_node_at_a_time
@@ -85,10 +93,12 @@ SHOWN_BY = {
             drain::a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was
             drain::services_whose_new_tasks_never_get_healthy_keep_their_old_ones
             drain::what_may_not_run_twice_or_elsewhere_ends_with_the_drain""",
-        "Shutdown and reboot": "drain::each_node_in_turn",
+        "Shutdown and reboot": """
+            drain::each_node_is_shut_down
+            drain::each_node_is_rebooted""",
         "Groups of workers": """
             group::it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left
-            drain::each_node_in_turn""",
+            drain::each_node_is_taken_away""",
         "Balance": "group::a_node_that_comes_gets_its_labels_and_its_share",
         "Labels": "group::a_node_that_comes_gets_its_labels_and_its_share",
     },
@@ -217,6 +227,17 @@ SHOWN_BY = {
     },
     "moving.md": {
         "Moving here": "secrets::a_node_with_another_clusters_key",
+        "From a Swarm that runs": """
+            adopt::five_are_adopted_get_their_options_and_are_reset
+            adopt::what_people_have_killed_at_every_point_and_given_up""",
+        "Give the nodes their options": "adopt::five_are_adopted_get_their_options_and_are_reset",
+        "Go back": """
+            adopt::five_are_adopted_get_their_options_and_are_reset
+            adopt::what_people_have_killed_at_every_point_and_given_up""",
+        "What you may have": """
+            adopt::five_are_adopted_get_their_options_and_are_reset
+            adopt::what_people_have_killed_at_every_point_and_given_up""",
+        "Without SSH": "adopt::one_manager_by_itself",
         "From docker-machine": """
             pages::a_client_reaches_the_swarm_by_ssh
             pages::a_flag_of_docker_machines_against_the_spec
