@@ -108,7 +108,7 @@ def stopping(service: SwarmService, mark: Mark, nodes: Collection[str], now: flo
 def ending(service: SwarmService, mark: Mark) -> JsonObject:
     """Return the owner's spec, with a label that carries the version before it."""
     previous = _up_to_date(service, mark).previous
-    return _labelled(owners(service.spec), Mark(ENDING, previous=previous))
+    return _labelled(owners(service.spec), Mark(ENDING, nodes=mark.nodes, previous=previous))
 
 
 def rolled_back_to(service: SwarmService, mark: Mark) -> JsonObject | None:

@@ -50,6 +50,24 @@ class Workload:
         return [task for task in waiting if task.slot in served]
 
     @property
+    def unplaced(self) -> list[SwarmTask]:
+        """The tasks that have no node, and no running task before them.
+
+        If their service is updated and no node suits them, the Swarm never looks at them again
+        (swarmkit scheduler.go, `noSuitableNode`). So it is not, as long as there are any.
+        """
+        served = {task.slot for task in self.tasks if task.is_running}
+        waiting = [task for task in self.tasks if task.is_wanted and not task.node_id]
+        return [task for task in waiting if task.slot not in served]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an update of ours is to come soon; the last one waits for unplaced tasks."""
+        mark = self.mark
+        is_ending = mark is None or mark.phase == marks.ENDING
+        return self.is_marked and not (is_ending and self.unplaced)
+
+    @property
     def is_replicated(self) -> bool:
         return "Replicated" in section(self.service.spec, "Mode")
 
@@ -84,8 +102,9 @@ class Workload:
 
     @property
     def has_no_room(self) -> bool:
-        """Whether the Swarm finds no other node for a successor."""
-        return any("no suitable node" in task.error for task in self.successors)
+        """Whether the Swarm finds no node for a successor, or for any other task."""
+        tasks = [*self.successors, *self.unplaced]
+        return any("no suitable node" in task.error for task in tasks)
 
     @property
     def last_error(self) -> str:
@@ -98,7 +117,7 @@ class Workload:
 
     def is_moving_from(self, node_id: str) -> bool:
         mark = self.mark
-        return mark is not None and node_id in mark.nodes
+        return mark is not None and node_id in mark.nodes and self.is_busy
 
 
 def workloads(services: Iterable[SwarmService], tasks: Iterable[SwarmTask]) -> list[Workload]:
@@ -145,10 +164,12 @@ def go_on(workload: Workload, leaving: Collection[str], now: float) -> Change | 
     return UpdateService(service, spec, f"end the successors of {workload.name}; its tasks stay")
 
 
-def _end(workload: Workload, mark: Mark | None) -> Change:
+def _end(workload: Workload, mark: Mark | None) -> Change | None:
     service = workload.service
     previous = marks.rolled_back_to(service, mark) if mark else None
     if previous is not None:
         return UpdateService(service, previous, f"roll {workload.name} back, as its owner asks")
+    if not workload.is_busy:
+        return None
     reason = f"remove the label {MOVE_LABEL} from {workload.name}"
     return UpdateService(service, marks.owners(service.spec), reason)

@@ -2,7 +2,7 @@
 
 A paused node gets no new tasks, and the Swarm leaves alone those that it has, whatever their
 constraints say (swarmkit constraint_enforcer.go). So it stays paused as long as any service has a
-constraint of ours against it.
+constraint of ours against it, and until that has its own spec back: see `Workload.unplaced`.
 """
 
 from __future__ import annotations
@@ -97,7 +97,8 @@ def _change_service(workload: Workload, drains: Sequence[Drain], now: float) -> 
             yield next_change
         return
     nodes = {drain.node.id: drain.node.name for drain in drains if not drain.is_stopped}
-    if nodes and not workload.is_being_deployed and not workload.successors:
+    is_at_rest = not (workload.is_being_deployed or workload.successors or workload.unplaced)
+    if nodes and is_at_rest:
         keep = min(drain.hold.keep for drain in drains if drain.hold)
         yield moves.begin(workload, nodes, keep, now)
 
@@ -169,7 +170,8 @@ def _judge(drain: Drain, hold: Hold, *, is_room_known: bool) -> Hold:
     trouble = hold.trouble
     for workload in drain.to_move:
         failure = _failure(drain, workload)
-        if is_room_known and workload.is_moving_from(drain.node.id) and workload.has_no_room:
+        is_tried = workload.is_moving_from(drain.node.id) or bool(workload.unplaced)
+        if is_room_known and is_tried and workload.has_no_room:
             stay[workload.name] = _NO_ROOM
         elif failure:
             stay[workload.name] = failure
@@ -198,7 +200,7 @@ def answer(drain: Drain) -> Answer | None:
         is_over = not drain.is_constrained and node.availability == hold.had
         return Answer(hold.id, "stopped" if is_over else "moving", hold.trouble)
     if drain.to_move or drain.is_constrained:
-        awaited = drain.to_move or [each for each in drain.workloads if each.is_marked]
+        awaited = drain.to_move or [each for each in drain.workloads if each.is_busy]
         names = _some([workload.name for workload in awaited])
         return Answer(hold.id, "moving", f"waiting for the new tasks of {names}")
     ending = [each.name for each in drain.workloads if _is_ending_on(each, node)]

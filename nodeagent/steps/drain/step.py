@@ -77,7 +77,7 @@ def diff(spec: Spec, state: DrainState) -> Plan:
         return change(*changes)
     answers = [answer for answer in map(nodes.answer, drains) if answer is not None]
     moving = [answer.sentence for answer in answers if answer.state == "moving"]
-    if moving or any(workload.is_marked for workload in state.workloads):
+    if moving or any(workload.is_busy for workload in state.workloads):
         return done("; ".join(moving) or "a move of tasks ends", is_pending=True)
     is_updating = bool(Turn.parse(cluster.entry(keys.update_turn).value).node)
     if spec.balance and not is_updating:

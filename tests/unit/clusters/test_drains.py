@@ -10,8 +10,10 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent.farewell import AT_SHUTDOWN, Farewell
-from nodeagent.converge.cycle import run_cycle
+from nodeagent.converge.changes import Change
+from nodeagent.converge.cycle import make, run_cycle
 from nodeagent.machine.model import NODE_SERVICE, Op, Unit, service_id
+from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import MOVE_LABEL
 from nodeagent.operations import leave
 from nodeagent.steps.drain import asking, balance, records
@@ -122,6 +124,42 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up() -> None:
     assert answer.sentence == "worker21 is drained; web has no successor: no other node suits it"
     shop.bring_back("worker21")
     shop.until(lambda: shop.places("web") == ["worker21"])
+
+
+@pytest.mark.parametrize("first", [(), ("worker22",)])
+def test_tasks_that_wait_for_their_nodes_get_them(first: tuple[str, ...]) -> None:
+    """The Swarm forgets a task that finds no node once its service has been updated."""
+
+    def make_and_let_the_swarm_act(change: Change, host: Host) -> None:
+        make(change, host)
+        for _ in range(2):
+            shop.orchestrator.tick(list(shop.nodes.values()))
+
+    shop = Shop(make_and_let_the_swarm_act)
+    others = [f"node.id != {node.id}" for name, node in shop.nodes.items() if "server" in name]
+    if not first:
+        others.append(f"node.id != {shop.nodes['worker22'].id}")
+    shop.create("web", "worker21", *first, TaskTemplate=template(Placement={"Constraints": others}))
+    before = copy.deepcopy(shop.spec("web"))
+    for name in (*first, "worker21"):
+        assert shop.drain(name).state == "done"
+    assert shop.places("web") == []
+    for name in (*first, "worker21"):
+        shop.bring_back(name)
+    shop.rounds(4)
+    assert len(shop.places("web")) == 1 + len(first)
+    assert shop.spec("web") == before
+
+
+def test_a_service_with_a_task_that_finds_no_node_is_not_updated() -> None:
+    shop = Shop()
+    shop.create("web", "worker21", "worker22")
+    for name in ("server11", "server12", "server13", "worker21"):
+        shop["server11"].engine.swarm_change(shop.nodes[name].id, availability="pause")
+    shop["server11"].engine.swarm_change(shop.nodes["worker22"].id, availability="drain")
+    shop.rounds(3)
+    assert shop.drain("worker21").sentence.endswith("no other node suits it")
+    assert not shop.orchestrator.updates
 
 
 def test_a_deployment_that_the_swarm_has_paused_is_not_resumed() -> None:

@@ -27,6 +27,7 @@ class Orchestrator:
     tasks: list[SwarmTask] = field(default_factory=list)
     failing: set[str] = field(default_factory=set)  # services whose new tasks fail
     hanging: set[str] = field(default_factory=set)  # those whose new tasks are starting for ever
+    updates: Counter[str] = field(default_factory=Counter)  # a task has its number as `changed_at`
     starts: Counter[str] = field(default_factory=Counter)  # of tasks, after the first ones
     fewest: dict[str, int] = field(default_factory=dict)  # tasks that ever ran, by service
     most: dict[str, int] = field(default_factory=dict)  # and that ran or were starting
@@ -59,6 +60,7 @@ class Orchestrator:
             return
         service = SwarmService(service.id, service.version + 1, copy.deepcopy(spec), service.spec)
         self.services[service.id] = service
+        self.updates[service.id] += 1
         self._begin_update(service, nodes)
         self._count()
 
@@ -106,7 +108,8 @@ class Orchestrator:
 
     def _start(self, name: str, slot: int) -> None:
         template = self.services[name].spec["TaskTemplate"]
-        self.tasks.append(SwarmTask(name, slot, "", "pending", True, spec=template))
+        number = f"{self.updates[name]:04}"
+        self.tasks.append(SwarmTask(name, slot, "", "pending", True, "", number, template))
 
     def _begin_update(self, service: SwarmService, nodes: Nodes) -> None:
         config = section(service.spec, "UpdateConfig")
@@ -135,6 +138,11 @@ class Orchestrator:
                 there = self.on_node(node.id)
                 alike = [other for other in there if other.service_id == task.service_id]
                 places.append((len(alike), len(there), node.id))
+        if task.changed_at == "stranded":
+            return
+        if not places and int(task.changed_at) < self.updates[task.service_id]:
+            self._change(task, replace(task, changed_at="stranded"))  # never looked at again
+            return
         if not places:
             self._change(task, replace(task, error="no suitable node"))
             return
