@@ -111,6 +111,7 @@ def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(site: backups
             machine.boot()
         cluster.wait_ready(group, 600)
         wait_until(lambda: len(backups.labels(server)) == MOST + 1, 120, "all to have their labels")
+        server.sh("nodeagent backup --now", timeout_s=200)  # which names the workers with copies
         grown = time.monotonic()
         with ThreadPoolExecutor(len(group)) as pool:
             list(pool.map(go, group))

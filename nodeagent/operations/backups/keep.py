@@ -26,6 +26,7 @@ from nodeagent.operations.backups import take
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.backups import shelf
 from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.traits import Traits
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +96,18 @@ class Keeper:
                 self._note(self._node, str(error))
                 raise
 
+    def _lasting_workers(self) -> list[str]:
+        """Return those that can keep copies: a disposable one would take them along."""
+        members = self.host.consul.members()
+        keys = Keys(self.spec.key_prefix)
+        entries = self.host.consul.get(keys.prefix)
+        workers = []
+        for name in [each.name for each in members if each.alive and not each.server]:
+            traits = Traits.parse(entries.get(keys.traits(name), ABSENT).value)
+            if traits is None or not traits.is_disposable:
+                workers.append(name)
+        return workers
+
     def _take(self, id_: str) -> Stored:
         files = self.host.files
         for directory in (paths.BACKUPS, take.OWNERS):
@@ -105,9 +118,7 @@ class Keeper:
         new = take.take(self.spec, self.host, self.tools, id_)
         self._remove_old()
         failures = {shelf.BEFORE: self._failure(trouble)} if trouble else {}
-        workers = [
-            each.name for each in self.host.consul.members() if each.alive and not each.server
-        ]
+        workers = self._lasting_workers()
 
         def with_new(index: Index) -> Index:
             known = {each.name: each for each in (*index.backups, new)}
