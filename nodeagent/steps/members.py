@@ -107,7 +107,9 @@ def observe_as_able(spec: Spec, host: Host) -> MembersState | None:
     if not spec.is_server:
         return None
     registered = host.consul.registrations(NODE_SERVICE)
-    unable = [node for node, service in registered.items() if not is_able(service)]
+    unable = {node for node, service in registered.items() if not is_able(service)}
+    # A worker's root can register anything. Then several servers act, which does no harm.
+    unable.discard(host.network.hostname())
     state = observe_servers(host, but=unable)
     if state.acting != state.node or mode.decide(spec, host, host.engine.info()).is_classic:
         return None

@@ -208,7 +208,7 @@ def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(si
         return bool(traffic.inspect(server, "one")["Spec"] == before["one"]["PreviousSpec"])
 
     began = time.monotonic()
-    wait_until(is_rolled_back, 60, "the version before to be back")
+    wait_until(is_rolled_back, 20, "the version before to be back")
     print(f"rolled back after {time.monotonic() - began:.1f} s")
     wait_until(lambda: _update_state(server, "one") == "completed", 90, "its task to run")
     six.settle()

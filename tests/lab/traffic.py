@@ -86,7 +86,9 @@ def tasks(server: Machine, name: str) -> dict[str, str]:
 
 
 def inspect(server: Machine, name: str) -> dict[str, Any]:
-    return dict(json.loads(server.sh(f"docker service inspect {name}"))[0])
+    """A service as the Swarm has it; `docker service inspect` would fill in defaults."""
+    asked = f"curl -sSf --unix-socket /run/docker.sock http://engine/services/{name}"
+    return dict(json.loads(server.sh(asked)))
 
 
 def wait_running(server: Machine, replicas: Mapping[str, int]) -> None:

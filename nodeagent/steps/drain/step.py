@@ -28,6 +28,8 @@ from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.members_state import MembersState, is_disposable, node_names
 from nodeagent.steps.updates.records import Turn
 
+IDLE = "nothing is moved from here"
+
 
 @dataclass(frozen=True)
 class DrainState:
@@ -69,7 +71,7 @@ def diff(spec: Spec, state: DrainState) -> Plan:
         return change(*_take_back(keys, state))
     cluster = state.cluster
     if cluster is None:
-        return done("nothing is moved from here")
+        return done(IDLE)
     drains = _drains(spec, state, cluster)
     changes = nodes.plan(drains, cluster.swarm, state.workloads, state.now)
     changes = changes or list(_answer(spec, cluster, drains))
@@ -85,7 +87,7 @@ def diff(spec: Spec, state: DrainState) -> Plan:
         return balance.Balance(
             keys.balance, entry, cluster.swarm, state.workloads, state.boot_id, state.now
         ).plan()
-    return done("; ".join(answer.sentence for answer in answers) or "no node is being drained")
+    return done("; ".join(answer.sentence for answer in answers) or IDLE)
 
 
 def _take_back(keys: Keys, state: DrainState) -> Iterator[Change]:

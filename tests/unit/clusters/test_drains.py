@@ -282,10 +282,19 @@ def test_among_servers_of_an_earlier_release_the_new_one_drains() -> None:
     shop = Shop()
     for name in ("server11", "server12"):
         make_old(shop, name)
+    shop.old = {"server11", "server12"}
     assert shop.drain("worker21").state == "done"
-    assert shop.sentences["drain"] == "nothing is moved from here"
     make_old(shop, "server13")
     assert not shop.drainer("worker21").has_able_server()
+
+
+def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
+    shop = Shop()
+    shop.create("web", "worker21")
+    for name in ("server11", "server12", "server13"):
+        make_old(shop, name)
+    assert shop.drain("worker21").state == "done"
+    assert (shop.orchestrator.fewest["web"], shop.orchestrator.starts["web"]) == (1, 1)
 
 
 # -- machines that go down
