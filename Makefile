@@ -43,7 +43,7 @@ test-core: venv  ## the adapters on the real Consul and Engine, and one cluster 
 test-part: venv  ## a part of all else, another one after each commit: make test-part PART=3
 	$(BIN)/pytest --part $(PART) $(TWO)
 
-test-full: lint  ## every test there is: four hours
+test-full: lint  ## every test there is: five hours
 	$(BIN)/pytest -n auto --dist worksteal tests/unit
 	$(BIN)/pytest $(THREE) tests/contract tests/lab
 

@@ -256,6 +256,17 @@ def wait_ready(machines: Iterable[Machine], timeout_s: float = READY_TIMEOUT_S) 
     wait_until(is_each_ready, timeout_s, f"{names} to be ready")
 
 
+def wait_images_noted(machine: Machine) -> None:
+    """Return when its agent has seen the images that were loaded: it notes whose each one is."""
+
+    def is_noted() -> bool | Waiting:
+        plan = json.loads(machine.run("nodeagent", "plan", "--json", timeout_s=60).stdout)
+        changes = plan["steps"]["room"]["changes"]
+        return not changes or Waiting(changes)
+
+    wait_until(is_noted, 90, f"{machine.name} to note its images")
+
+
 def swarm(machine: Machine) -> dict[str, Any]:
     """The section `Swarm` of the machine's `docker info`."""
     output = machine.run("docker", "info", "--format", "{{json .Swarm}}").stdout

@@ -276,6 +276,7 @@ def test_who_leaves_something_on_shared_machines_is_named(four: list[Machine]) -
 
 def test_apply_again_changes_nothing(four: list[Machine]) -> None:
     for machine in four:
+        cluster.wait_images_noted(machine)
         before = owned_files(machine), engine_pid(machine), cluster.consul_pid(machine)
         said = machine.run("nodeagent", "apply", timeout_s=60)
         assert said.stdout.strip().endswith("(0 changes made)")
