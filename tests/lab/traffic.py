@@ -54,7 +54,7 @@ def ask(name):
 while True:
     for name in sys.argv[1:]:
         threading.Thread(target=ask, args=(name,)).start()
-    time.sleep(0.1)
+    time.sleep(0.1)  # ten requests a second to each, however long an answer takes
 """
 
 
