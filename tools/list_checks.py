@@ -8,20 +8,32 @@ from pathlib import Path
 from nodeagent.diagnose.checks import CHECKS
 
 FILE = Path(__file__).parents[1] / "docs" / "diagnose" / "README.md"
+INTRODUCTION = (
+    "A finding names its check, the cause and usually a command. The check's page adds why it "
+    "matters and what to watch out for; on a node, `nodeagent diagnose --explain ID` prints it. "
+    "`nodeagent diagnose --list` describes each check in a line.\n\n"
+    "The layers are in the order of cause and effect: a fault further up causes others below."
+)
+SUBJECTS = {  # by layer
+    "run": "Whether `diagnose` has what it needs",
+    "host": "The machine's disks, memory, clock, identity, kernel and network",
+    "cloud-init": "Whether the user-data arrived and ran",
+    "unit": "Whether systemd runs the node's services",
+    "consul": "Consul on this node, then its cluster",
+    "engine": "The Docker Engine: `daemon.json`, its data, its socket, what containers need of it",
+    "swarm": "This node's place in the Swarm, overlay networks, and backups",
+    "agent": "nodeagent itself",
+    "use": "Whether what the node is for still works",
+}
 
 
 def page() -> str:
     """The list, by layer, in the order in which one is blamed before another."""
-    lines = ["# What nodeagent diagnose checks", ""]
-    lines += [
-        "In the order of cause and effect: a fault further up causes others further down.",
-        "",
-    ]
+    paragraphs = ["# What nodeagent diagnose checks", INTRODUCTION]
     for layer, checks in groupby(CHECKS, lambda check: check.layer):
-        lines += [f"## {layer}", "", "| check | when all is well |", "| --- | --- |"]
-        lines += [f"| [{each.id}]({each.id}.md) | {each.about} |" for each in checks]
-        lines.append("")
-    return "\n".join(lines)
+        links = ",\n".join(f"[{check.id}]({check.id}.md)" for check in checks)
+        paragraphs += [f"## {layer}", f"{SUBJECTS[layer]}.", links]
+    return "\n\n".join(paragraphs) + "\n"
 
 
 if __name__ == "__main__":

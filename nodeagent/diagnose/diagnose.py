@@ -309,7 +309,7 @@ def _row(result: Result) -> JsonObject:
 
 
 def explain(check: Check) -> str:
-    """Return a check's page: what it means, how it is found, what to do."""
+    """Return a check's page: why it matters, its limits, and what a finding's advice omits."""
     return (PAGES / f"{check.id}.md").read_text("utf-8")
 
 

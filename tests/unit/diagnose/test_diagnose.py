@@ -246,9 +246,9 @@ def test_every_check_has_a_case_that_fails_it() -> None:
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.id)
 def test_every_check_has_a_page_and_a_place(check: Check) -> None:
     page = diagnose.explain(check)
-    assert page.startswith(f"# {check.id}\n")
-    for part in ("**What it means.**", "**How it is found.**", "**What to do.**"):
-        assert part in page
+    heading, _, text = page.partition("\n\n")
+    assert heading == f"# {check.id}"
+    assert 10 <= len(text.split()) <= 100, "a paragraph or two beyond what the finding says"
     assert max(len(line) for line in page.splitlines()) <= 100
     assert check.layer in LAYERS
     assert re.fullmatch(r"[a-z]+(\.[a-z0-9]+)+", check.id)
