@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
-import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -28,10 +27,17 @@ def parsers(
 
 
 def commands() -> str:
-    os.environ["COLUMNS"] = "80"
-    verbs = [f"## {verb}\n\n```text\n{parser.format_help()}```" for verb, parser in parsers()]
-    rows = [f"| [{v}](#{v.replace(' ', '-')}) | {p.description} |" for v, p in parsers()]
-    return "\n\n".join(("\n".join(("## All verbs", "", "| verb | |", "|---|---|", *rows)), *verbs))
+    """A row for each verb that people type, and the names of the others."""
+    rows = ["| verb | what it does, with an example |", "|---|---|"]
+    not_typed = []
+    for verb, parser in parsers():
+        if f"{parser.description}".endswith((" runs it.", " starts it.")):
+            not_typed.append(f"`{verb}`")
+        elif not list(parsers(parser)):  # `secrets` has its rows by `secrets new` and so on
+            example = f"{parser.epilog}".removeprefix("example: ")
+            rows.append(f"| `{verb}` | {parser.description} <br>`{example}` |")
+    others = f"Only the agent and systemd run {', '.join(not_typed)}."
+    return "\n\n".join(("## All verbs", "\n".join(rows), others))
 
 
 def keys(section: type = spec.Spec, words: str = "") -> str:

@@ -1,6 +1,6 @@
 """The protocols of Docker: the user's Engine, the System Engine, dockerd itself, classic Swarm.
 
-A node has two Engines (docs/how-it-works.md). `adapters/engine.py` implements both protocols with
+A node may have two Engines (docs/classic.md). `adapters/engine.py` implements both protocols with
 one class, so that what it learns of the Engine API serves both; the program sees of each Engine
 only what it needs there. The rules that hold for all protocols are in `protocols.py`.
 

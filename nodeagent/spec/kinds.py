@@ -193,7 +193,7 @@ def _ports_fault(value: Any) -> str | None:
 
 
 # Keys of daemon.json that `engine.options` cannot have, each with the reason.
-_NO_OPTIONS = {
+NO_OPTIONS = {
     "log-driver": "use engine.log",
     "log-opts": "use engine.log",
     "live-restore": "it follows from swarm.mode",
@@ -216,8 +216,8 @@ def _options_fault(value: Any) -> str | None:
     for key, option in value.items():
         if not isinstance(key, str):
             return f"{shown(key)} is not the name of an option"
-        if key in _NO_OPTIONS:
-            return f"{key} cannot be given here: {_NO_OPTIONS[key]}"
+        if key in NO_OPTIONS:
+            return f"{key} cannot be given here: {NO_OPTIONS[key]}"
         if option is None:
             return f"{key} has no value"
     return engine_keys.fault(value)

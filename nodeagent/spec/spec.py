@@ -147,7 +147,9 @@ class Engine:
         None,
     )
     options: Mapping[str, Any] | None = _key(
-        kinds.OPTIONS, "further keys of daemon.json, passed on as they are", None
+        kinds.OPTIONS,
+        f"further keys of daemon.json; these are refused: {', '.join(kinds.NO_OPTIONS)}",
+        None,
     )
 
 

@@ -167,7 +167,7 @@ BELIEFS = (
     ),
     Fault(
         "resolvectl-adds-servers",
-        "../docs/dns.md",
+        "../docs/services.md",
         "systemctl restart systemd-resolved",
         "resolvectl dns host0 10.10.0.12:8600; resolvectl domain host0 '~consul'",
         "lab/test_names_outside.py",

@@ -1,4 +1,4 @@
-"""A machine that is no node resolves the cluster's names, by what docs/dns.md says."""
+"""A machine that is no node resolves the cluster's names, by what docs/services.md says."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ OUTSIDE = {"outside.example": ["203.0.113.80"]}
 
 def test_a_client_follows_the_page(lab: Lab) -> None:
     """One of the two nodes that it names is away."""
-    script = printed("dns.md", "resolved.conf.d", {"10.10.0.11": GONE, "10.10.0.12": SERVER})
+    script = printed("services.md", "resolved.conf.d", {"10.10.0.11": GONE, "10.10.0.12": SERVER})
     lab.dns(a=OUTSIDE)
     file = cluster.cluster_file(lab, servers=1, join=[SERVER], dns={"clients": [CLIENT]})
     client = lab.machine("client", address=CLIENT)

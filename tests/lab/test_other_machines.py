@@ -50,10 +50,11 @@ def test_small_user_data_names_of_etc_hosts_and_a_credential_helper(
 
 
 def test_the_cluster_of_the_article(lab: Lab, tmp_path: Path) -> None:
-    """The file of docs/moving.md on one server, and what other pages say of a classic Swarm."""
+    """The file of docs/classic.md on one server, and what else it says of a classic Swarm."""
     address = "10.10.7.51"
     changes = {"servers: 3": "servers: 1", "eth1": "host0", "0.11, 10.10.0.12, 10.10.0.13": "7.51"}
-    of_page = yaml.safe_load(printed("moving.md", "cluster: doccur", changes))
+    of_page = yaml.safe_load(printed("classic.md", "cluster: doccur", changes))
+    del of_page["agent"]  # the reader's own web server: here it is the lab's
     file = classic_file(lab, updates={"window": "never", "packages": ["engine"]})
     file |= {**of_page, "swarm": file["swarm"] | of_page["swarm"]}
     [server] = cluster.make(lab, file, {"server-j": address}, flavour="classic")
@@ -61,12 +62,12 @@ def test_the_cluster_of_the_article(lab: Lab, tmp_path: Path) -> None:
     source = repositories.publish(lab, tmp_path, repositories.POINT_RELEASE, "1.1", name=package)
     repositories.use(server, tmp_path, source, name=package)
     with cluster.ready([server]):
-        name = printed("moving.md", "primary.swarm", {".consul": ".example.com"})
+        name = printed("classic.md", "primary.swarm", {".consul": ".example.com"})
         record = wait_until(lambda: server.sh(f"dig +short SRV {name}"), 60, "the primary's name")
         assert record.split()[2] == "4000"
         assert record.endswith(".sfo1.example.com.")
         server.sh("nodeagent consul snapshot save /tmp/consul.snap")
-        server.sh(f"gzip --test <{printed('operations.md', 'consul/tmp')}/consul.snap")
+        server.sh(f"gzip --test <{printed('classic.md', 'consul/tmp')}/consul.snap")
         server.sh(f"curl -sSf {lab.serve(images.box_archive())} | docker load", timeout_s=60)
         server.sh(f"docker run --detach --name own {cluster.BOX_IMAGE} sleep 9999")
         for command in ("nodeagent secrets rotate ca", "nodeagent update --now"):

@@ -1,4 +1,4 @@
-"""The files of docs/clients.md, with the programs that they are for.
+"""The files of docs/services.md, with the programs that they are for.
 
 These run on the box, in the lab's network or in that of a node. consul-template has no package: see
 versions.py.
@@ -26,7 +26,7 @@ from tests.lab.lab import GATEWAY, Lab, Machine
 from tests.lab.pages import printed
 
 PLACES = {"server-c": "10.10.6.76", "worker-c": "10.10.6.77"}
-PAGE = "clients.md"
+PAGE = "services.md"
 PACKAGES = {
     "haproxy": "/usr/sbin/haproxy",
     "nginx-light": "/usr/sbin/nginx",

@@ -1,4 +1,4 @@
-"""What docs/updates.md says of a server and a worker, beside Debian's other updaters.
+"""What docs/operations.md says of a server and a worker, beside Debian's other updaters.
 
 The tests go on from one another: the spec gets `updates`, and loses them in the end.
 """
@@ -76,7 +76,7 @@ def set_updates(machines: list[Machine], updates: dict[str, Any] | None) -> None
 
 
 def of_the_page(**changes: object) -> dict[str, Any]:
-    return {**yaml.safe_load(printed("updates.md", "window: Sat"))["updates"], **changes}
+    return {**yaml.safe_load(printed("operations.md", "window: Sat"))["updates"], **changes}
 
 
 def this_hour() -> str:
@@ -142,7 +142,7 @@ def test_other_updaters_leave_the_engine_alone(pair: list[Machine]) -> None:
 
 
 def test_another_major_version_of_the_engine_is_only_named(pair: list[Machine]) -> None:
-    said = " ".join(pair[1].sh(printed("updates.md", "# look now").splitlines()[0]).split())
+    said = " ".join(pair[1].sh(printed("operations.md", "# look now").splitlines()[0]).split())
     due, _, held = said.partition("worker-t goes without: ")
     assert "docker.io" not in due
     assert "docker.io 28." in held
@@ -214,7 +214,7 @@ def test_nobody_gets_a_turn_while_a_node_is_away(pair: list[Machine]) -> None:
 
 def test_with_updates_the_two_files_go(pair: list[Machine]) -> None:
     worker = pair[1]
-    files = [printed("updates.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
+    files = [printed("operations.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
     find = f"ls {' '.join(files)} 2>/dev/null || :"
     assert worker.sh(find).split() == files
     set_updates([worker], None)

@@ -1,6 +1,6 @@
 """Whether names resolve on this machine, and those of Consul's domain reach Consul.
 
-What is judged is the fact `net.dns`. docs/dns.md says who is asked for which name.
+What is judged is the fact `net.dns`. docs/services.md says who is asked for which name.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Room on the disk: images that the Swarm has brought and needs no more go. See docs/disk.md."""
+"""Room on the disk: images that the Swarm has brought and needs no more go. See docs/engine.md."""

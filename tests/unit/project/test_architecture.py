@@ -77,7 +77,7 @@ def floors() -> dict[str, str]:
     """Each folder and file of the program, from the top down, and the highest it may import."""
     page = (ROOT / "docs/how-it-works.md").read_text("utf-8")
     table = page.partition("| may import |\n")[2].partition("\n\n")[0]
-    row = r"^\| `([\w.]+)/?` \|.*\| (?:`([\w.]+)/?`|nothing)(?: and below)? \|$"
+    row = r"^\| `([\w.]+)/?` \|.*\| (?:`([\w.]+)/?`|nothing) \|$"
     return dict(re.findall(row, table, re.MULTILINE))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import io
 import itertools
@@ -17,6 +18,7 @@ from markdown_it.token import Token
 
 from nodeagent import cli
 from nodeagent.spec import spec
+from tests.lab import pages
 from tools import reference
 
 PROJECT = Path(__file__).parents[3]
@@ -25,6 +27,7 @@ PAGES = {
     for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/**/*.md"))
 }
 MARKDOWN = MarkdownIt().enable("table")
+MOST_WORDS = 40_000  # in all of docs/**/*.md
 BASE = {"cluster": "demo", "servers": 3, "address": "eth1", "join": ["10.10.0.11"]}
 
 
@@ -88,7 +91,7 @@ def test_every_command_is_one(page: str, call: str) -> None:
     code: object = 0
     with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
         try:
-            cli.make_parser().parse_args(shlex.split(call, comments=True))
+            cli.make_parser().parse_args(shlex.split(call.replace("VERB", "status"), comments=True))
         except SystemExit as ended:  # also of --help
             code = ended.code
     # Text may name a verb without all that it needs.
@@ -106,3 +109,43 @@ def test_every_example_of_a_spec_is_valid(page: str, example: str) -> None:
 @pytest.mark.parametrize("name", reference.PAGES)
 def test_what_is_made_from_the_program_is_current(name: str) -> None:
     assert PAGES[f"docs/{name}"] == reference.page(name), "run `make reference`"
+
+
+def printed_calls() -> Iterator[tuple[str, str, tuple[str, ...]]]:
+    """The page, the words and what is replaced, of each `printed` whose words are written out."""
+    for path in sorted((PROJECT / "tests/lab").glob("*.py")):
+        tree = ast.parse(path.read_text("utf-8"))
+        constants = {
+            ast.unparse(node.targets[0]): node.value
+            for node in tree.body
+            if isinstance(node, ast.Assign)
+        }
+        for node in ast.walk(tree):
+            if not isinstance(node, ast.Call):
+                continue
+            if ast.unparse(node.func) not in ("printed", "pages.printed"):
+                continue
+            page, words, *changes = (constants.get(ast.unparse(each), each) for each in node.args)
+            if isinstance(page, ast.Constant) and isinstance(words, ast.Constant):
+                keys = changes[0].keys if changes and isinstance(changes[0], ast.Dict) else []
+                replaced = tuple(str(key.value) for key in keys if isinstance(key, ast.Constant))
+                yield str(page.value), str(words.value), replaced
+
+
+PRINTED = sorted(set(printed_calls()))
+
+
+def test_calls_of_printed_are_found() -> None:
+    assert len(PRINTED) >= 20
+
+
+@pytest.mark.parametrize(("page", "words", "replaced"), PRINTED)
+def test_what_the_lab_types_stands_once(page: str, words: str, replaced: tuple[str, ...]) -> None:
+    """The lab would tell only after hours that a page has lost it."""
+    assert words in pages.printed(page, words, {old: old for old in replaced})
+
+
+def test_the_manual_stays_short() -> None:
+    """Who adds to it looks for what can go. Words are counted as by `wc -w`."""
+    words = sum(len(text.split()) for page, text in PAGES.items() if page.startswith("docs/"))
+    assert words <= MOST_WORDS

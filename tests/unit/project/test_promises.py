@@ -15,63 +15,55 @@ from tests.unit.project.named_tests import is_there
 #: By page and heading: the tests in the lab, as FILE::NAME without the `test_` of both.
 SHOWN_BY = {
     "services.md": {
-        "Services": """
+        "Services and DNS": """
             services::all_nodes_list_what_runs_on_any
             services::a_compose_file_by_compose_and_by_the_swarm
             services::names_tags_and_metadata_by_variables_and_labels
-            droplet::a_stock_droplet_becomes_a_cluster_of_one""",
+            droplet::a_stock_droplet_becomes_a_cluster_of_one
+            services::a_name_comes_and_goes_with_its_container
+            services::a_client_that_asks_first_meets_no_dead_task
+            services::off_keeps_it_away""",
         "Names, tags and checks": """
             services::names_tags_and_metadata_by_variables_and_labels
             services::each_kind_of_check
             services::a_name_that_is_none_is_left_out_and_said
             flavours::a_stock_machine_becomes_a_node_with_one_restart_of_its_engine
             all_at_once::his_containers_have_consul_ask_nobody_else""",
-        "Stops and updates": """
-            services::a_name_comes_and_goes_with_its_container
-            services::a_client_that_asks_first_meets_no_dead_task""",
-        "Who can use it": "service_clients::haproxy_outside_the_cluster",
-        "Without it": """
-            services::off_keeps_it_away
-            services::names_tags_and_metadata_by_variables_and_labels""",
-    },
-    "disk.md": {
-        "Room on the disk": """
-            room::the_disk_is_never_full
-            room::with_never_it_fills_and_the_agent_gets_it_free_again""",
-        "What stays": "room::what_is_needed_or_came_by_hand_outlasts_all_else",
-        "See what goes next": "room::plan_names_an_image_while_there_is_room",
-        "Limits": "room::what_is_needed_or_came_by_hand_outlasts_all_else",
-    },
-    "updates.md": {
-        "Updates": """
-            updates::all_kinds_of_updates_one_node_at_a_time
-            updates_of_two::without_updates_in_the_spec_nothing_is_done
-            updates_of_two::another_major_version_of_the_engine_is_only_named
-            release_everywhere::one_server_gets_it_by_hand_and_all_others_follow""",
-        "What happens": """
-            updates::all_kinds_of_updates_one_node_at_a_time
-            updates::power_lost_in_the_middle
-            updates_of_two::in_the_window_the_worker_is_updated_and_the_only_server_is_not
-            updates_of_two::nobody_gets_a_turn_while_a_node_is_away
-            other_machines::the_cluster_of_the_article""",
-        "When it stops": """
-            updates::an_update_that_fails_is_named_everywhere
-            updates_of_two::a_worker_asks_for_its_own_and_is_late""",
-        "By hand": """
-            updates::all_kinds_of_updates_one_node_at_a_time
-            updates_of_two::a_worker_asks_for_its_own_and_is_late""",
-        "Clocks": "updates_of_two::in_the_window_the_worker_is_updated_and_the_only_server_is_not",
-        "Other programs": """
-            updates_of_two::other_updaters_leave_the_engine_alone
-            updates_of_two::with_updates_the_two_files_go""",
+        "DNS": """
+            dns::names_resolve_everywhere
+            dns::without_consul_names_outside_do
+            dns::without_resolved_names_resolve_everywhere
+            dns::one_line_is_all_that_changes_in_resolv_conf
+            dns::a_stranger_on_the_network_is_told_no_names
+            pages::a_tool_that_writes_the_whole_file_at_each_run""",
+        "For machines outside the cluster": """
+            names_outside::a_client_follows_the_page
+            services::a_node_answers_the_networks_that_it_was_told_to
+            all_at_once::clients_get_their_names""",
+        "Proxies and monitoring": "service_clients::haproxy_outside_the_cluster",
+        "HAProxy, on any machine": """
+            service_clients::haproxy_outside_the_cluster
+            service_clients::haproxy_on_a_node""",
+        "nginx with consul-template, on a node": "service_clients::nginx_with_consul_template",
+        "Prometheus, on a node": "service_clients::prometheus_on_a_node",
     },
     "backups.md": {
-        "Backups": """
+        "Backups and recovery": """
             backups::they_are_taken_and_copied_by_themselves
             restore::a_backup_of_each_format_by_bootstrap""",
         "Send them away": """
             backups::the_pages_lines_send_them_away
             backups::commands_that_fail_are_told_of_and_cost_no_backup""",
+        "Add files of your own": "backups::commands_that_fail_are_told_of_and_cost_no_backup",
+        "Bring one thing back": "backups::what_was_removed_is_brought_back",
+        "Recover a lost quorum": """
+            recover::on_a_healthy_cluster_it_refuses
+            recover::two_of_three_servers_are_gone_for_good_and_the_last_one_was_off
+            recover::one_that_survived_rejoins_and_another_is_destroyed""",
+        "Recover a lost Consul database": """
+            lost_consul::its_cluster_goes_on_as_it_is_told
+            recover::all_of_consuls_data_is_lost_and_the_swarm_goes_on
+            newer_versions::a_snapshot_brings_back_what_all_servers_have_lost""",
         "Restore": """
             restore::all_five_are_lost_and_then_the_servers
             restore::a_backup_of_each_format_by_bootstrap
@@ -82,13 +74,19 @@ SHOWN_BY = {
         "Workers that have survived": """
             restore::killed_after_every_change_under_the_old_names
             restore::an_old_backup_with_keys_that_the_owner_has_not""",
-        "Bring one thing back": "backups::what_was_removed_is_brought_back",
-        "Add files of your own": "backups::commands_that_fail_are_told_of_and_cost_no_backup",
     },
     "nodes.md": {
         "Nodes that come and go": """
             drain::a_plain_drain_loses_requests
             drain::all_nodes_are_updated""",
+        "Add or replace a node": """
+            cluster::a_machine_that_comes_an_hour_later_joins
+            members::a_fourth_and_a_fifth_server
+            members::the_dead_are_reaped_the_new_replace_them_and_who_is_off_for_a_while_stays
+            members::a_worker_made_anew_under_its_name_waits_for_one_command
+            secrets::a_token_that_was_deleted
+            clones::a_clone_joins_as_itself_beside_the_original
+            clones::a_clone_under_the_same_name_is_blocked_and_harms_nobody""",
         "Drain a node": """
             drain::a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was
             drain::services_whose_new_tasks_never_get_healthy_keep_their_old_ones
@@ -96,11 +94,23 @@ SHOWN_BY = {
         "Shutdown and reboot": """
             drain::each_node_is_shut_down
             drain::each_node_is_rebooted""",
+        "Remove a node": """
+            leave::a_worker_leaves_and_its_tasks_move
+            leave::one_of_three_servers_may_leave_and_the_next_one_when_told
+            reset::nothing_is_left
+            members::a_fourth_and_a_fifth_server
+            pages::a_machine_that_was_removed_is_switched_on
+            reset::by_force_killed_in_the_middle""",
         "Groups of workers": """
             group::it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left
             drain::each_node_is_taken_away""",
         "Balance": "group::a_node_that_comes_gets_its_labels_and_its_share",
         "Labels": "group::a_node_that_comes_gets_its_labels_and_its_share",
+        "Change a role or an address": """
+            leave::a_server_becomes_a_worker_and_a_server_again
+            addresses::a_worker_keeps_its_place_at_another_address
+            addresses::a_server_leaves_and_joins_at_another_address
+            addresses::two_servers_at_once_are_blocked_until_one_is_put_back""",
     },
     "network.md": {
         "The network": "ports::all_are_open_without_it_and_two_with_it",
@@ -109,6 +119,7 @@ SHOWN_BY = {
             ports::it_holds_without_the_agent
             ports::it_holds_from_the_first_moment_of_a_boot
             ports::it_is_taken_back_whole""",
+        "Clients' addresses": "ingress::with_encryption_and_through_ingress",
         "The size of packets": """
             mtu::1450_and_then_a_node_with_1400
             mtu::an_engine_without_the_option_gets_its_ingress_anew""",
@@ -117,50 +128,29 @@ SHOWN_BY = {
             rows::rows_that_were_deleted_are_back_within_seconds
             rows::a_node_fails_and_returns
             rows::diagnose_names_the_command_that_brings_forgotten_names_back""",
-        "Clients' addresses": "ingress::with_encryption_and_through_ingress",
-    },
-    "dns.md": {
-        "DNS": """
-            dns::names_resolve_everywhere
-            dns::without_consul_names_outside_do
-            dns::without_resolved_names_resolve_everywhere
-            dns::one_line_is_all_that_changes_in_resolv_conf
-            dns::a_stranger_on_the_network_is_told_no_names""",
-        "For machines outside the cluster": """
-            names_outside::a_client_follows_the_page
-            services::a_node_answers_the_networks_that_it_was_told_to
-            all_at_once::clients_get_their_names""",
-        "Your own servers": "pages::a_tool_that_writes_the_whole_file_at_each_run",
-    },
-    "clients.md": {
-        "Proxies and monitoring": "service_clients::haproxy_outside_the_cluster",
-        "HAProxy, on any machine": """
-            service_clients::haproxy_outside_the_cluster
-            service_clients::haproxy_on_a_node""",
-        "nginx with consul-template, on a node": "service_clients::nginx_with_consul_template",
-        "Prometheus, on a node": "service_clients::prometheus_on_a_node",
     },
     "engine.md": {
-        "The Engine's options": """
+        "The Engine and its disk": """
             engine_options::a_row_of_the_table
-            pages::other_options_by_validate_plan_and_apply""",
+            pages::other_options_by_validate_plan_and_apply
+            pages::logs_are_rotated_and_packed""",
         "How a change is made": """
             engine_options::an_option_the_engine_dies_of
             rolling::one_engine_at_a_time_and_every_request_is_answered
             pages::a_tool_that_writes_the_whole_file_at_each_run
             reset::nothing_is_left""",
-        "Logs": """
-            pages::logs_are_rotated_and_packed
-            pages::other_options_by_validate_plan_and_apply""",
+        "Room on the disk": """
+            room::the_disk_is_never_full
+            room::with_never_it_fills_and_the_agent_gets_it_free_again
+            room::what_is_needed_or_came_by_hand_outlasts_all_else
+            room::plan_names_an_image_while_there_is_room""",
         "A disk for the Engine's data": "data_disk::a_data_disk_that_is_away_at_boot",
         "An Engine that does not start any more": """
             engine_options::an_engine_that_its_own_store_keeps_from_starting""",
     },
     "operations.md": {
-        "Operations": """
-            rotation::a_rotation_killed_in_the_middle_goes_on_when_asked_again
-            reset::by_force_killed_in_the_middle
-            recover::one_that_survived_rejoins_and_another_is_destroyed""",
+        "Settings, updates and keys": """
+            rotation::a_rotation_killed_in_the_middle_goes_on_when_asked_again""",
         "Change the spec": """
             pages::other_options_by_validate_plan_and_apply
             pages::what_cannot_be_changed
@@ -170,11 +160,26 @@ SHOWN_BY = {
             cluster::a_terminal_shows_all_nodes_live
             cluster::compose_tells_what_runs
             pause::a_paused_node_is_left_alone_even_by_a_reboot
-            service_clients::the_agents_metrics_by_debians_node_exporter""",
-        "See how long a boot took": """
+            service_clients::the_agents_metrics_by_debians_node_exporter
             cluster::the_timeline_tells_how_each_node_became_ready
             pages::a_worker_that_was_off_while_keys_were_rotated""",
-        "Upgrade": "updates::all_kinds_of_updates_one_node_at_a_time",
+        "Updates": """
+            updates::all_kinds_of_updates_one_node_at_a_time
+            updates_of_two::without_updates_in_the_spec_nothing_is_done
+            updates_of_two::another_major_version_of_the_engine_is_only_named
+            release_everywhere::one_server_gets_it_by_hand_and_all_others_follow
+            updates_of_two::a_worker_asks_for_its_own_and_is_late""",
+        "What happens": """
+            updates::all_kinds_of_updates_one_node_at_a_time
+            updates::power_lost_in_the_middle
+            updates_of_two::in_the_window_the_worker_is_updated_and_the_only_server_is_not
+            updates_of_two::nobody_gets_a_turn_while_a_node_is_away
+            updates::an_update_that_fails_is_named_everywhere
+            updates_of_two::a_worker_asks_for_its_own_and_is_late""",
+        "Other updaters": """
+            updates_of_two::other_updaters_leave_the_engine_alone
+            updates_of_two::with_updates_the_two_files_go""",
+        "Upgrade": "newer_versions::engines_are_upgraded_and_no_request_is_lost",
         "nodeagent": """
             pages::a_release_is_installed_by_the_three_lines
             upgrade::a_cluster_takes_a_new_release_node_by_node
@@ -183,47 +188,12 @@ SHOWN_BY = {
         "Consul": """
             newer_versions::a_step_that_the_old_servers_would_not_survive_is_refused
             newer_versions::consul_is_upgraded_by_the_steps_that_the_docs_name""",
-        "Docker Engine": """
-            newer_versions::engines_are_upgraded_and_no_request_is_lost
-            classic_cluster::an_engine_upgraded_past_20_10_comes_up_and_the_node_says_what_it_can_be
-            """,
         "Rotate keys": """
             rotation::gossip_key
             rotation::tokens
             rotation::certificate_authority_with_both_trusted_on_the_way
             rotation::join_tokens_of_the_swarm
-            pages::a_worker_that_was_off_while_keys_were_rotated
-            other_machines::the_cluster_of_the_article""",
-        "Add": """
-            cluster::a_machine_that_comes_an_hour_later_joins
-            members::a_fourth_and_a_fifth_server""",
-        "Replace": """
-            members::the_dead_are_reaped_the_new_replace_them_and_who_is_off_for_a_while_stays
-            members::a_worker_made_anew_under_its_name_waits_for_one_command
-            secrets::a_token_that_was_deleted""",
-        "Remove": """
-            leave::a_worker_leaves_and_its_tasks_move
-            leave::one_of_three_servers_may_leave_and_the_next_one_when_told
-            reset::nothing_is_left
-            members::a_fourth_and_a_fifth_server
-            pages::a_machine_that_was_removed_is_switched_on""",
-        "Change a role": "leave::a_server_becomes_a_worker_and_a_server_again",
-        "Change an address": """
-            addresses::a_worker_keeps_its_place_at_another_address
-            addresses::a_server_leaves_and_joins_at_another_address
-            addresses::two_servers_at_once_are_blocked_until_one_is_put_back""",
-        "Recover a lost quorum": """
-            recover::on_a_healthy_cluster_it_refuses
-            recover::two_of_three_servers_are_gone_for_good_and_the_last_one_was_off
-            recover::one_that_survived_rejoins_and_another_is_destroyed""",
-        "Recover a lost Consul database": """
-            lost_consul::its_cluster_goes_on_as_it_is_told
-            recover::all_of_consuls_data_is_lost_and_the_swarm_goes_on
-            newer_versions::a_snapshot_brings_back_what_all_servers_have_lost
-            other_machines::the_cluster_of_the_article""",
-        "Copied disks": """
-            clones::a_clone_joins_as_itself_beside_the_original
-            clones::a_clone_under_the_same_name_is_blocked_and_harms_nobody""",
+            pages::a_worker_that_was_off_while_keys_were_rotated""",
     },
     "moving.md": {
         "Moving here": "secrets::a_node_with_another_clusters_key",
@@ -243,6 +213,14 @@ SHOWN_BY = {
             pages::a_flag_of_docker_machines_against_the_spec
             pages::other_options_by_validate_plan_and_apply
             attacks::nothing_listens_but_what_is_in_this_table""",
+    },
+    "classic.md": {
+        "Classic Swarm": "classic_cluster::clients_find_the_primary_by_srv",
+        "What is different": "other_machines::the_cluster_of_the_article",
+        "Security": "classic_cluster::strangers_get_nothing_from_any_port",
+        "From classic to native": """
+            classic_cluster::an_engine_upgraded_past_20_10_comes_up_and_the_node_says_what_it_can_be
+            """,
         "From docker-swarm-consul": """
             other_machines::the_cluster_of_the_article
             classic_cluster::clients_find_the_primary_by_srv

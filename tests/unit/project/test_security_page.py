@@ -20,7 +20,9 @@ from tests.unit.fakes import make_spec
 from tests.unit.project.named_tests import TESTS, is_there
 from tests.unit.simulation.consul_access import is_allowed
 
+CLASSIC = (TESTS.parent / "docs/classic.md").read_text("utf-8")
 PAGE = (TESTS.parent / "docs/security.md").read_text("utf-8")
+PAGE += CLASSIC.partition("\n## Security\n")[2].partition("\n## ")[0]
 SPEC = make_spec("worker")
 NODE, OTHER = "worker21", "worker22"
 
@@ -34,7 +36,6 @@ def every_key() -> Iterator[str]:
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
     yield from vars(swarm_record.Keys.of(SPEC)).values()
     yield from (places.key(SPEC, NODE), places.standing_key(SPEC, NODE), mode.agreed_key(SPEC))
-    yield from ("docker/network/v1.0/network/x", "docker/swarm/nodes/10.10.0.21:2376")
 
 
 def writers(resource: str) -> str:
@@ -69,6 +70,11 @@ def test_who_can_write_a_key(key: str) -> None:
     assert rows()[row] == writers(f"key:{key}")
 
 
+@pytest.mark.parametrize("key", ["network/v1.0/network/x", "swarm/nodes/10.10.0.21:2376"])
+def test_who_can_write_below_docker(key: str) -> None:
+    assert writers(f"key:docker/{key}") == "all Engines of a classic Swarm"
+
+
 @pytest.mark.parametrize("service", [*OWN_SERVICES, "shop"])
 def test_who_can_register_a_service(service: str) -> None:
     expected = rows().get(service, rows()["all other services"])
@@ -80,8 +86,8 @@ def test_the_ports_are_those_that_listen() -> None:
     table = PAGE.partition("| port | for | open on |\n|---|---|---|\n")[2].partition("\n\n")[0]
     stated = set()
     for line in table.splitlines():
-        ports, purpose, where = (cell.strip() for cell in line.strip("|").split("|"))
-        if "classic" in purpose or " of 169" in ports or "whose spec" in where:
+        ports, _, where = (cell.strip() for cell in line.strip("|").split("|"))
+        if " of 169" in ports or "whose spec" in where:
             continue
         for kinds, numbers in re.findall(r"((?:TCP|UDP)(?: and UDP)?) (\d+)", ports):
             stated |= {(kind.lower(), int(numbers), where) for kind in kinds.split(" and ")}
@@ -109,8 +115,6 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
     "Consul's gossip key, its access": (
         "unit/spec/test_secrets.py::test_a_new_cluster_has_one_key_for_everything",
         "unit/machine/test_pki.py::test_a_cluster_finds_its_keys_again_with_every_later_version",
-    ),
-    "So a server issues its own": (
         "unit/steps/test_secrets.py::test_a_servers_first_boot",
         "unit/machine/test_pki.py::test_when_a_certificate_is_valid_and_when_it_is_renewed",
     ),
@@ -122,24 +126,26 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
         "unit/spec/test_secrets.py::test_a_workers_file_is_read_back_and_holds_no_key_of_the_cluster",
         "unit/steps/test_access.py::test_user_data_alone_only_asks",
     ),
-    "Each worker generates": (
+    "A server grants that": (
         "unit/steps/test_secrets.py::test_no_two_nodes_make_the_same_token",
         "unit/steps/test_access.py::test_what_is_asked_is_read_by_servers_alone",
         "unit/steps/test_access.py::test_a_second_machine_of_a_name_is_refused_and_the_first_goes_on",
     ),
-    "a stranger on the network |": (
+    "**A stranger**": (
         "lab/test_attacks.py::test_gossip_takes_no_stranger_in",
         "lab/test_attacks.py::test_consuls_rpc_wants_a_certificate_of_this_cluster",
         "lab/test_attacks.py::test_swarm_takes_no_made_up_join_token",
         "lab/test_attacks.py::test_a_stranger_is_refused_by_every_port_that_nodes_alone_use",
         "contract/test_dns_relay.py::test_strangers_get_no_answer",
     ),
-    "a container |": (
+    "**A container**": (
         "lab/test_attacks.py::test_a_container_reaches_neither_metadata_nor_consul",
         "lab/test_attacks.py::test_containers_find_each_other_by_name",
         "lab/test_guard.py::test_the_machine_reaches_it_and_no_container_does",
+        "unit/discovery/test_published.py::test_no_container_takes_a_name_of_the_clusters_own",
+        "unit/discovery/test_published.py::test_whatever_the_path_is_the_container_is_asked",
     ),
-    "root on a worker |": (
+    "**Root on a worker**": (
         "unit/steps/test_access.py::test_a_worker_reads_no_secret_of_others_and_writes_nothing_outside_its_own",
         "lab/test_attacks.py::test_no_token_on_a_worker_reads_the_managers_join_token",
         "lab/test_attacks.py::test_a_workers_certificate_is_no_servers_and_makes_no_other",
@@ -147,21 +153,16 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
         "lab/test_all_at_once.py::test_nobody_installs_his_program",
         "lab/test_all_at_once.py::test_he_learns_no_secret",
         "unit/steps/test_updates.py::test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks",
+        "unit/project/test_security_page.py::test_who_can_write_a_key",
+        "lab/test_attacks.py::test_no_token_on_a_worker_writes_what_is_not_its_own",
     ),
-    "root on a worker of a classic Swarm": (
+    "A worker's certificate opens": (
         "unit/steps/classic/test_signing.py::test_what_an_engines_token_allows",
         "unit/steps/classic/test_signing.py::test_a_workers_certificate_opens_no_engine_and_is_its_own_addresss",
         "lab/test_classic_cluster.py::test_strangers_get_nothing_from_any_port",
     ),
-    "root on a server |": (
+    "**Root on a server**": (
         "lab/test_attacks.py::test_no_token_on_a_worker_reads_the_managers_join_token",
-    ),
-    "Nodes go by what stands in Consul.": (
-        "unit/project/test_security_page.py::test_who_can_write_a_key",
-    ),
-    "Its access rules say": (
-        "unit/project/test_security_page.py::test_who_can_write_a_key",
-        "lab/test_attacks.py::test_no_token_on_a_worker_writes_what_is_not_its_own",
     ),
     "`worker/` |": (
         "unit/project/test_security_page.py::test_who_can_write_a_key",
@@ -177,8 +178,8 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
         "unit/steps/test_access.py::test_user_data_alone_only_asks",
     ),
     "`engine-restart` |": ("unit/project/test_security_page.py::test_who_can_write_a_key",),
-    "`docker/` |": (
-        "unit/project/test_security_page.py::test_who_can_write_a_key",
+    "All Engines can change": (
+        "unit/project/test_security_page.py::test_who_can_write_below_docker",
         "unit/steps/classic/test_signing.py::test_what_an_engines_token_allows",
     ),
     "services `consul` and": (
@@ -190,16 +191,7 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
     ),
     "Beside Consul, nodes go by": (
         "lab/test_attacks.py::test_root_alone_writes_what_a_node_goes_by",
-    ),
-    "files below `/etc/nodeagent`": (
-        "lab/test_attacks.py::test_root_alone_writes_what_a_node_goes_by",
         "unit/steps/test_secrets.py::test_every_file_with_a_key_in_it_is_for_root_alone",
-    ),
-    "variables and labels of containers": (
-        "unit/discovery/test_published.py::test_no_container_takes_a_name_of_the_clusters_own",
-        "unit/discovery/test_published.py::test_whatever_the_path_is_the_container_is_asked",
-    ),
-    "the metadata service |": (
         "unit/spec/test_metadata.py::test_nothing_else_is_taken_from_there",
     ),
     "What cannot be read": (
@@ -212,8 +204,8 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
     ),
     "`bootstrap` gives the cluster's keys": (
         "contract/test_ssh.py::test_who_has_another_key_than_the_known_one_gets_no_word",
+        "contract/test_ssh.py::test_the_owner_hears_whom_he_trusts",
     ),
-    "It prints each key": ("contract/test_ssh.py::test_the_owner_hears_whom_he_trusts",),
     "The nodes need these ports": (
         "unit/project/test_security_page.py::test_the_ports_are_those_that_listen",
         "lab/test_attacks.py::test_nothing_listens_but_what_is_in_this_table",
@@ -238,12 +230,14 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
         "unit/operations/test_userdata.py::test_a_release_that_is_not_right_is_never_run",
         "unit/machine/test_file_server.py::test_a_file_is_given_whole_and_nothing_else",
     ),
-    "TCP 2376 |": ("lab/test_classic_cluster.py::test_strangers_get_nothing_from_any_port",),
-    "TCP 4000 |": ("lab/test_classic_cluster.py::test_strangers_get_nothing_from_any_port",),
+    "Engines listen on TCP 2376": (
+        "lab/test_classic_cluster.py::test_strangers_get_nothing_from_any_port",
+    ),
     "**A server's root or user-data.**": (
         "lab/test_not_protected.py::test_only_root_reads_user_data_on_the_disk",
         "lab/test_guard.py::test_the_machine_reaches_it_and_no_container_does",
         "unit/operations/test_rotate.py::test_a_worker_made_from_old_user_data_is_told_why_it_is_not_admitted",
+        "lab/test_rotation.py::test_gossip_key",
     ),
     "**A worker's user-data.**": (
         "lab/test_attacks.py::test_a_worker_that_says_it_is_a_server_gets_nothing",
@@ -276,8 +270,6 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
     "At ports 8310 and 8600": (
         "contract/test_callers.py::test_a_new_machine_gets_the_program_at_its_first_try",
         "contract/test_dns_relay.py::test_questions_that_never_end_keep_nobody_waiting",
-    ),
-    "So a few addresses": (
         "lab/test_all_at_once.py::test_a_new_machine_gets_the_program_and_joins",
     ),
     "**Slow downloads from forty": (
@@ -286,7 +278,6 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
     "**A full disk of the servers.**": (
         "lab/test_not_protected.py::test_root_on_a_worker_can_fill_the_servers_disks",
     ),
-    "See also": ("lab/test_rotation.py::test_gossip_key",),
     "TCP 8300 |": ("unit/project/test_security_page.py::test_the_ports_are_those_that_listen",),
     "TCP and UDP 8301 |": (
         "unit/project/test_security_page.py::test_the_ports_are_those_that_listen",
