@@ -19,11 +19,11 @@ MOVED = {
     "dns.md": """
         where names resolve | services | on each node, and in its containers at 169.254.53.53
         other names need no Consul | services | even while Consul is down
-        the interface of the address | decisions/0009-an-address-for-dns | pair of veth interfaces
+        the interface of the address | services | `nodeagent0`
         with systemd-resolved | services | systemd-resolved forwards the domain
         without it | services | `/etc/resolv.conf` gets one more line
-        Consul refuses or forwards | decisions/0009-an-address-for-dns | forwards all other names
-        reverse lookups | services | reverse lookups fail from Consul 1.17 on
+        Consul refuses or forwards | services | from 1.17 on it forwards them
+        reverse lookups | services | reverse lookups fail if
         strangers | services | Other machines get no answer
         how they are let in | services | dns: {clients: [192.0.2.0/24]}
         what they are told | services | but not itself, at port 8600, for Consul's domain only
@@ -68,8 +68,8 @@ MOVED = {
         the choice stays | classic | does not change by itself
         the wait at boot | classic | waits up to 60 s
         the store by a reload | decisions/0013-classic-swarm | first store by SIGHUP
-        lost networks | decisions/0013-classic-swarm | **Lost networks.**
-        managers that are restarted | decisions/0013-classic-swarm | before a manager is restarted
+        lost networks | classic | has cost a container its network
+        managers that are restarted | classic | wrongly believes to be the primary
         ports and certificates | classic | TCP 2376 and managers on TCP 4000
         not without security | classic | It needs `security`
         the stuck thread | classic | connection refused
