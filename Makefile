@@ -68,7 +68,7 @@ enter: venv  ## a root shell in a machine of the demo: make enter NODE=server1
 timeline: venv  ## write docs/timeline.svg: how the machines of make demo, which are up, booted
 	$(BIN)/python -m tests.lab timeline
 
-dist: venv  ## dist/: the wheel, and the self-contained file with its sha256
+dist: venv  ## dist/: a release, with its programs, SHA256SUMS, install.sh and notes
 	$(BIN)/python tools/build_release.py
 
 docs: venv  ## build/docs/: the pages of docs/ as a site; a link that leads nowhere fails

@@ -1,4 +1,4 @@
-"""dist/ holds a release: the wheel, and one self-contained file for each architecture.
+"""dist/ holds a release: the wheel, a self-contained file for each architecture, and its page.
 
 Architectures can be named: python tools/build_release.py x86_64
 
@@ -47,6 +47,7 @@ UNUSED = re.compile(
 )
 # Packages without a wheel on PyPI. Theirs is built here, for it has no compiled modules.
 SOURCE_ONLY = ("sdnotify",)
+ABOUT = "nodeagent/__init__.py"  # has the version, and in a self-contained file the build
 EPOCH = "1700000000"  # a date every zip can hold, and the same in every build
 
 
@@ -123,14 +124,23 @@ def build_wheel(directory: Path) -> Path:
     return wheel
 
 
-def build_file(wheel: Path, machine: str) -> None:
+def build_file(wheel: Path, version: str, machine: str) -> None:
     """Make the self-contained file, beside the wheel."""
-    version = wheel.name.split("-")[1]
     with tempfile.TemporaryDirectory(dir=BUILD) as scratch:
         whole = Path(scratch, "site-packages")
         shutil.copytree(dependencies(machine), whole)
         unpack(wheel, whole)
+        name_build(whole, wheel)
         pack(whole, wheel.with_name(f"nodeagent-{version}-{machine}.pyz"), machine)
+
+
+def name_build(site: Path, wheel: Path) -> None:
+    """Have the program say which build it is: a digest of what it is made of, on any processor."""
+    packages = sorted(path.name for path in site.glob("*.dist-info"))
+    made_of = wheel.read_bytes() + START.read_bytes() + " ".join(packages).encode()
+    build = hashlib.sha256(made_of).hexdigest()[:8]
+    text = (site / ABOUT).read_text("utf-8")
+    (site / ABOUT).write_text(text.replace('BUILD = ""', f'BUILD = "{build}"'), "utf-8")
 
 
 def pack(site: Path, file: Path, machine: str) -> None:
@@ -150,6 +160,35 @@ def pack(site: Path, file: Path, machine: str) -> None:
     packed.unlink()
 
 
+def version_and_build(file: Path) -> bytes:
+    """Return what is the same in the self-contained files of one build; b"" for a damaged one."""
+    try:
+        with zipfile.ZipFile(file) as archive:
+            return archive.read(f"site-packages/{ABOUT}")
+    except (zipfile.BadZipFile, KeyError):
+        return b""
+
+
+def publish(made: Path, version: str, dist: Path) -> None:
+    """Make `dist` the release of what is in `made`.
+
+    Of what was there, only this same build's files for other processors stay.
+    """
+    builds = {version_and_build(file) for file in made.glob("*.pyz")}
+    for old in dist.glob("nodeagent-*.pyz"):
+        if not (made / old.name).exists() and version_and_build(old) in builds:
+            shutil.copy(old, made)
+    page = [sys.executable, "-m", "tools.release_page", str(made), version]
+    if subprocess.run(page, cwd=ROOT, timeout=60).returncode:
+        sys.exit(1)  # it has said why
+    dist.mkdir(exist_ok=True)
+    for old in dist.glob("nodeagent-*"):
+        if not (made / old.name).exists():
+            old.unlink()
+    for path in made.iterdir():
+        path.replace(dist / path.name)  # in one move: who reads it meanwhile sees whole files
+
+
 def main(machines: Sequence[str]) -> None:
     os.environ["SOURCE_DATE_EPOCH"] = EPOCH
     started = time.monotonic()
@@ -158,20 +197,13 @@ def main(machines: Sequence[str]) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)  # setuptools builds in one place, whoever asks
         made = Path(scratch)
         wheel = build_wheel(made)
+        version = wheel.name.split("-")[1]
         for machine in machines:
-            build_file(wheel, machine)
-        DIST.mkdir(exist_ok=True)
-        for old in DIST.glob("nodeagent-*"):
-            if wheel.name.split("-")[1] not in old.name.split("-"):
-                old.unlink()
-        for path in sorted(made.iterdir()):
-            digest = hashlib.sha256(path.read_bytes()).hexdigest()
-            print(f"{digest}  dist/{path.name}  {path.stat().st_size / 1e6:.1f} MB")
-            # Each in one move: who reads dist/ meanwhile sees whole files.
-            path.replace(DIST / path.name)
-            about = Path(scratch, f"{path.name}.sha256")
-            about.write_text(f"{digest}  {path.name}\n")
-            about.replace(DIST / about.name)
+            build_file(wheel, version, machine)
+        publish(made, version, DIST)
+        for line in (DIST / "SHA256SUMS").read_text("utf-8").splitlines():
+            digest, name = line.split()
+            print(f"{digest}  dist/{name}  {(DIST / name).stat().st_size / 1e6:.1f} MB")
     print(f"made in {time.monotonic() - started:.1f} s")
 
 

@@ -17,6 +17,8 @@ from tests.lab.lab import Lab, Machine
 FIRST = "0d1c726f479168ed5e78b2aaa662a5005eb7d91f"
 #: The second, the first that updates clusters and has containers in Consul.
 SECOND = "eb0d09aaeb518b691b7d0eaa4dd4836455c52b43"
+#: What both of them call themselves.
+OLD_VERSION = "0.1.0"
 
 
 def of(commit: str, version: str = "") -> Path:
@@ -37,6 +39,8 @@ def of(commit: str, version: str = "") -> Path:
                 about = Path(scratch, "nodeagent/__init__.py")
                 text = re.sub('__version__ = ".*"', f'__version__ = "{version}"', about.read_text())
                 about.write_text(text, "utf-8")
+                with Path(scratch, "CHANGELOG.md").open("a", encoding="utf-8") as changelog:
+                    changelog.write(f"\n## [{version}]\n")  # no release is made without that
             # Its dependencies are those of today, and are not fetched again.
             run("cp", "-a", cluster.PROJECT / "build", f"{scratch}/build", timeout_s=60)
             command = (sys.executable, "tools/build_release.py", platform.machine())
@@ -51,6 +55,11 @@ def of(commit: str, version: str = "") -> Path:
 def source(lab: Lab, release: Path) -> dict[str, str]:
     """The key `agent` of the cluster file of machines that get this release from the lab."""
     return {"url": lab.serve(release), "sha256": cluster.digest(release)}
+
+
+def version_on(machine: Machine) -> str:
+    """The version of its command `nodeagent`, without the build."""
+    return machine.run("nodeagent", "--version").stdout.split()[1]
 
 
 def install(lab: Lab, machine: Machine, release: Path) -> None:

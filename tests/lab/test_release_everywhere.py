@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__
-from tests.lab import cluster, host, releases
+from tests.lab import cluster, releases
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.soak import PORT, Client, serve
@@ -23,7 +23,6 @@ NODES = {
     "server-w3": "10.10.11.13",
     "worker-w1": "10.10.11.21",
 }
-NEWER = "99.0.0"
 ALL_S = 600  # the time-out of all turns; see what the test prints
 
 
@@ -46,30 +45,25 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
         yield machines
 
 
-def release_of(machine: Machine) -> str:
-    return machine.run("nodeagent", "--version").stdout.split()[-1]
-
-
 def test_one_server_gets_it_by_hand_and_all_others_follow(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
     """While a server of the old release gives the turns, and after it."""
-    assert {release_of(machine) for machine in nodes} == {__version__}
+    assert {releases.version_on(machine) for machine in nodes} == {releases.OLD_VERSION}
     places = [f"{machine.address}:{PORT}" for machine in nodes]
     wait_listed(nodes[0], passing("edge", *places), 90)
     engines = {machine.name: (engine_pid(machine), restarts_of(machine)) for machine in nodes}
-    head = host.run("git", "-C", cluster.PROJECT, "rev-parse", "HEAD").stdout.strip()
     began = time.monotonic()
     with Client(lab, nodes, tmp_path / "end", ALL_S) as client:
-        releases.install(lab, nodes[1], releases.of(head, NEWER))
+        releases.install(lab, nodes[1], cluster.release())
 
         others = [machine for machine in nodes if machine is not nodes[1]]
-        wait_due(others[0], others, f"nodeagent {__version__} to {NEWER}")
+        wait_due(others[0], others, f"nodeagent {releases.OLD_VERSION} to {__version__}")
         nodes[0].run("nodeagent", "update", "--now")
 
         def are_updated() -> bool | Waiting:
-            found = {machine.name: release_of(machine) for machine in nodes}
-            return set(found.values()) == {NEWER} or Waiting(found)
+            found = {machine.name: releases.version_on(machine) for machine in nodes}
+            return set(found.values()) == {__version__} or Waiting(found)
 
         wait_until(are_updated, ALL_S, "all nodes to have the new release")
         cluster.wait_ready(nodes)

@@ -212,7 +212,7 @@ def test_all_kinds_of_updates_one_node_at_a_time(
         engine = machine.run("docker", "version", "--format={{.Server.Version}}").stdout
         assert engine.startswith(NEW_ENGINE)
         assert machine.read(str(paths.BOOT_ID)) != boots[machine.name]
-        assert machine.run("nodeagent", "--version").stdout == f"nodeagent {NEWER}\n"
+        assert releases.version_on(machine) == NEWER
         assert machine.read(str(paths.CONSUL_BINARY_OF)) != programs[machine.name]
         machine.sh("systemctl disable --now --quiet asker")
     assert client.said["failed"] == 0
