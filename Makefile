@@ -9,7 +9,7 @@ PART = $(shell git rev-list --count HEAD)
 READY := $(VENV)/.ready-$(shell cat setup.cfg pyproject.toml | sha256sum | cut -c1-12)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint test test-unit test-core test-part test-full vm bench tried demo demo-down enter timeline dist docs schema reference diagnose-docs examples golden clean
+.PHONY: help venv lint test test-unit test-core test-part test-full vm bench tried demo demo-down enter pictures dist docs schema reference diagnose-docs examples golden clean
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r name what; do \
@@ -65,8 +65,8 @@ demo-down: venv  ## take the demo's machines down, whatever state they are in
 enter: venv  ## a root shell in a machine of the demo: make enter NODE=server1
 	@$(BIN)/python -m tests.lab enter $(NODE)
 
-timeline: venv  ## write docs/timeline.svg: how the machines of make demo, which are up, booted
-	$(BIN)/python -m tests.lab timeline
+pictures: venv  ## write docs/demo.svg and docs/timeline.svg, of the machines of make demo, which are up
+	$(BIN)/python -m tests.lab pictures
 
 dist: venv  ## dist/: a release, with its programs, SHA256SUMS, install.sh and notes
 	$(BIN)/python tools/build_release.py

@@ -1,10 +1,9 @@
-"""Draw text as a terminal would show it, as SVG: `terminal_svg.py TITLE < text > picture.svg`."""
+"""Draw text as a terminal would show it, as SVG."""
 
 from __future__ import annotations
 
 import html
 import re
-import sys
 
 COLUMN, ROW, MARGIN, BAR = 8.4, 18, 16, 34
 COLOURS = {"ok": "#7ee787", "..": "#e3b341", "XX": "#ff7b72", "!!": "#ff7b72"}
@@ -37,7 +36,3 @@ def picture(title: str, lines: list[str]) -> str:
         + "\n".join(rows)
         + "</g></svg>\n"
     )
-
-
-if __name__ == "__main__":
-    sys.stdout.write(picture(sys.argv[1], sys.stdin.read().rstrip().split("\n")))

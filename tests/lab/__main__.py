@@ -1,17 +1,16 @@
-"""The lab by hand: `python -m tests.lab {up,down,list,enter NAME,timeline,build}`."""
+"""The lab by hand: `python -m tests.lab {up,down,list,enter NAME,pictures,build}`."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import sys
-from pathlib import Path
 
-from tests.lab import host, images
+from tests.lab import demo, host, images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.lab import Lab, Machine
-
-PICTURE = Path(__file__).parents[2] / "docs/timeline.svg"
+from tests.lab.pages import DOCS
+from tools import terminal_svg
 
 
 def main() -> int:
@@ -24,7 +23,7 @@ def main() -> int:
     verbs.add_parser("list", help="the lab's machines")
     enter = verbs.add_parser("enter", help="a root shell in a machine")
     enter.add_argument("name")
-    verbs.add_parser("timeline", help="write docs/timeline.svg: how the demo's machines booted")
+    verbs.add_parser("pictures", help="write docs/demo.svg and timeline.svg, of the demo")
     verbs.add_parser("build", help="install what is missing and build every image")
     args = parser.parse_args()
     lab = Lab()
@@ -43,9 +42,8 @@ def main() -> int:
         elif args.verb == "enter":
             command = _machine(lab, args.name).enter()
             os.execvp(command[0], command)
-        elif args.verb == "timeline":
-            timeline = ("nodeagent", "timeline", "--cluster", "--svg", "-")
-            PICTURE.write_text(_machine(lab, "server1").run(*timeline).stdout, "utf-8")
+        elif args.verb == "pictures":
+            _write_pictures(_machine(lab, "server1"))
         else:
             host.prepare()
             for flavour in FLAVOURS.values():
@@ -57,6 +55,13 @@ def main() -> int:
         print(f"lab: {error}", file=sys.stderr)
         return 1
     return 0
+
+
+def _write_pictures(server: Machine) -> None:
+    lines = demo.typed(server, "nodeagent status --cluster", "nodeagent status")
+    (DOCS / "demo.svg").write_text(terminal_svg.picture(f"root@{server.name}", lines), "utf-8")
+    timeline = server.run("nodeagent", "timeline", "--cluster", "--svg", "-").stdout
+    (DOCS / "timeline.svg").write_text(timeline, "utf-8")
 
 
 def _machine(lab: Lab, name: str) -> Machine:

@@ -19,8 +19,6 @@ from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 
 STEPS = tuple(step.name for step in steps.STEPS)
-#: The headings of the table, in which each step has a column. It has to fit into 80 characters.
-LABELS = {step: step[:3] for step in STEPS}
 TIMEOUT_S = 300
 
 
@@ -64,7 +62,7 @@ def main(state_dir: Path | None = None) -> int:
             return Waiting(str(states)) if set(states.values()) != {"ready"} else True
 
         wait_until(all_ready, TIMEOUT_S, "four ready nodes")
-        print(f"\n{summary(machines)}")
+        print(f"\n{summary(machines[0])}")
         lab.detach()
     except BaseException as error:
         lab.down()
@@ -81,8 +79,8 @@ def main(state_dir: Path | None = None) -> int:
 class Screen:
     """Shows the progress of all nodes.
 
-    On a terminal that is a table, drawn again and again in the same place. Elsewhere it is a line
-    for each step whose state has changed.
+    On a terminal that is a line for each, drawn again and again in the same place. Elsewhere it is
+    a line for each step whose state has changed.
     """
 
     def __init__(self, out: Any) -> None:
@@ -101,13 +99,10 @@ class Screen:
             self._print_changes(nodes, elapsed_s)
 
     def _draw_table(self, nodes: Mapping[str, Mapping[str, Any]], elapsed_s: float) -> None:
-        lines = [f"{elapsed_s:6.1f} s  {' '.join(LABELS.values())}"]
+        lines = [f"{elapsed_s:6.1f} s  steps"]
         for name, status in nodes.items():
-            entries = status.get("steps", {})
-            marks = {step: MARKS[entries.get(step, {}).get("state", "held")] for step in STEPS}
-            columns = " ".join(f"{mark:{len(LABELS[step])}}" for step, mark in marks.items())
-            lines.append(f"{name:9} {columns}".rstrip())
-            lines.append(f"          {_now(status)}"[:79])
+            states = [entry["state"] for entry in status.get("steps", {}).values()]
+            lines.append(f"{name:9} {states.count('done'):2}/{len(STEPS)}  {_now(status)}"[:79])
         if self._drawn_lines:
             self._out.write(f"\x1b[{self._drawn_lines}A")  # up to the table's first line
         self._out.write("".join(f"\x1b[2K{line}\n" for line in lines))
@@ -140,29 +135,25 @@ def _now(status: Mapping[str, Any]) -> str:
     return str(status["sentence"])
 
 
-def _times(machine: Machine) -> str:
-    """When each step of a ready node was done, in seconds after its agent's start, in columns."""
-    entries = cluster.status(machine)["steps"]
-    return " ".join(f"{entries[step]['done_s']:{len(label)}.0f}" for step, label in LABELS.items())
-
-
-def summary(machines: list[Machine]) -> str:
-    """The nodes as the Swarm lists them, and when each step was done after the agent's start."""
-    swarm_nodes = cluster.swarm_nodes(machines[0])
+def summary(server: Machine) -> str:
+    """What an owner would type first, with what that prints."""
+    nodes = "docker node ls --format 'table {{.Hostname}}\\t{{.Status}}\\t{{.ManagerStatus}}'"
     lines = [
-        f"{'done at s':9} {' '.join(LABELS.values())}",
-        *(f"{machine.name:9} {_times(machine)}" for machine in machines),
-        "",
-        f"{'node':13} {'node id':27} {'status':8} manager",
-        *(
-            f"{name:13} {row['ID']:27} {row['Status']:8} {row['ManagerStatus'] or '-'}"
-            for name, row in sorted(swarm_nodes.items())
-        ),
+        *typed(server, "nodeagent status --cluster --wait", nodes),
         "",
         "a shell in one:   sudo make enter NODE=server1   (try: nodeagent status)",
         "tear it down:     sudo make demo-down",
     ]
     return "\n".join(lines)
+
+
+def typed(machine: Machine, *commands: str) -> list[str]:
+    """The lines of a terminal of 80 columns, after these commands."""
+    lines = []
+    for command in commands:
+        output = machine.sh(f"COLUMNS=80 {command}", timeout_s=TIMEOUT_S)
+        lines += [f"$ {command}", *output.splitlines()]
+    return lines
 
 
 if __name__ == "__main__":

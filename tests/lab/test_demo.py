@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.lab import cluster, host, images
-from tests.lab.demo import STEPS
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab
 
@@ -47,12 +47,10 @@ def test_the_demo_ends_with_four_ready_nodes(place: Path) -> None:
     demo = start(place)
     said, _ = demo.communicate()  # it has a limit of its own
     assert demo.returncode == 0, said
-    table = said[said.index("done at s") :]
+    table = said[said.index("$ nodeagent status") :]
+    assert "4 of 4 nodes are ready" in table
     for name in (*cluster.SERVERS, *cluster.WORKERS):
-        times, row = (line.split() for line in table.splitlines() if line.startswith(name))
-        assert len(times) == 1 + len(STEPS)
-        assert all(float(time) >= 0 for time in times[1:])
-        assert row[2] == "Ready"
+        assert re.search(rf"^{name} +Ready", table, re.MULTILINE)
     assert "make enter NODE=" in table
     assert "make demo-down" in table
     assert "initialise the cluster's Swarm" in said, "no live progress"
