@@ -212,7 +212,9 @@ def test_a_node_fails_and_returns(pair: Pair) -> None:
         neighbours = pair.inside("ip neighbour show nud permanent")
         return len(neighbours.splitlines()) == len(rows) or Waiting(neighbours)
 
+    returned = time.monotonic()
     wait_until(is_back, 120, "the Engine to hear of the worker")
+    print(f"the Engine has heard of its return after {time.monotonic() - returned:.1f} s")
     pair.worker.sh("sleep 1; systemctl stop talk")
     if pair.is_needed:
         assert "could not add fdb entry" in pair.server.journal(paths.ENGINE_UNIT)
