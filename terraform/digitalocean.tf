@@ -58,10 +58,13 @@ resource "digitalocean_firewall" "cluster" {
   name = var.cluster
   tags = [digitalocean_tag.cluster.id]
 
-  inbound_rule {
-    protocol         = "tcp"
-    port_range       = "22"
-    source_addresses = ["0.0.0.0/0"]
+  dynamic "inbound_rule" {
+    for_each = ["22", "80"]
+    content {
+      protocol         = "tcp"
+      port_range       = inbound_rule.value
+      source_addresses = ["0.0.0.0/0"]
+    }
   }
 
   dynamic "inbound_rule" {

@@ -30,6 +30,7 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from tests.lab import metadata, walls
+from tests.lab.droplet import PUBLIC_BRIDGE, Droplet, Region
 from tests.lab.host import remove_tree, run, write_atomically
 from tests.lab.intruder import socket_in
 from tests.lab.lab import BRIDGE, GATEWAY, Lab, Machine
@@ -75,7 +76,9 @@ class Account:
         self.tags: dict[str, dict[str, Any]] = {}
         self.firewalls: dict[str, dict[str, Any]] = {}
         self.droplets: dict[int, dict[str, Any]] = {}
-        self.machines: dict[int, Machine] = {}
+        self.machines: dict[int, Machine | Droplet] = {}
+        #: The names of droplets that are to be virtual machines, with the region of each.
+        self.virtual: dict[str, Region] = {}
         self.actions: dict[int, dict[str, Any]] = {}
         self.snapshots: dict[int, dict[str, Any]] = {}
         #: Has the disk of each snapshot in a directory with its id.
@@ -121,6 +124,9 @@ class Account:
         self._finish_removals()
         remove_tree(self._snapshots_dir)
         self.lab.run("ip", "address", "delete", f"{OWNER}/24", "dev", BRIDGE, check=False)
+
+    def machine(self, name: str) -> Machine | Droplet:
+        return next(machine for machine in self.machines.values() if machine.name == name)
 
     def answer(self, method: str, path: str, body: dict[str, Any]) -> Answer:
         """The answer to a request, which may change what is in the account; raises `Refusal`."""
@@ -340,7 +346,7 @@ class Account:
     def _droplet_record(self, body: Body) -> dict[str, Any]:
         """The record of a new droplet, with the first addresses that are free."""
         droplet_id = next(self._ids)
-        used_addresses = {machine.address for machine in self.machines.values()}
+        used_addresses = {walls.addresses(droplet)[0] for droplet in self.droplets.values()}
         number = next(
             number for number in range(2, 250) if f"10.10.0.{number}" not in used_addresses
         )
@@ -362,10 +368,19 @@ class Account:
             },
         }
 
-    def _make_machine(self, droplet: dict[str, Any], body: Body) -> Machine:
+    def _make_machine(self, droplet: dict[str, Any], body: Body) -> Machine | Droplet:
         """Make the machine that a droplet is, switched off, from an image or a snapshot."""
         private_address, public_address = walls.addresses(droplet)
         user_data = body.get("user_data") or "#cloud-config\n{}\n"
+        keys = self._public_keys(body)
+        region = self.virtual.get(droplet["name"])
+        # A region's public network has the same addresses, on a bridge of its own.
+        bridge = PUBLIC_BRIDGE if region else BRIDGE
+        self.lab.run("ip", "route", "replace", public_address, "dev", bridge)
+        if region:
+            return region.droplet(
+                droplet["name"], address=private_address, user_data=user_data, keys=keys
+            )
         snapshot = self._snapshots_dir / str(body["image"])
         is_from_snapshot = snapshot.exists()
         # A machine of the lab has a shorter name than a droplet can have.
@@ -392,17 +407,21 @@ class Account:
             "tags": droplet["tags"],
         }
         write_atomically(machine.directory / "metadata.json", json.dumps(document))
-        # A request names keys by their ids or by their fingerprints.
-        key_names = {str(name) for name in body.get("ssh_keys") or ()}
-        keys = [key for key in self.keys if key_names & {str(key["id"]), key["fingerprint"]}]
-        let_in(machine, public_address, "\n".join(key["public_key"].strip() for key in keys))
+        let_in(machine, public_address, "\n".join(keys))
         if not is_from_snapshot:
             self.prepare(machine)
         return machine
 
+    def _public_keys(self, body: Body) -> list[str]:
+        """The keys that a request names, by their ids or by their fingerprints."""
+        names = {str(name) for name in body.get("ssh_keys") or ()}
+        keys = [key for key in self.keys if names & {str(key["id"]), key["fingerprint"]}]
+        return [key["public_key"].strip() for key in keys]
+
     def _destroy(self, droplet_id: int) -> None:
         """Remove a droplet from the account at once, and its machine later, as the service does."""
-        del self.droplets[droplet_id]
+        _, public_address = walls.addresses(self.droplets.pop(droplet_id))
+        self.lab.run("ip", "route", "delete", public_address)
         machine = self.machines.pop(droplet_id)
         self._removals.append(self._remover.submit(machine.destroy))
         self._update_walls()

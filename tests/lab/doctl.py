@@ -143,6 +143,13 @@ def list_droplets(options: argparse.Namespace) -> None:
     show([droplet_row(droplet) for droplet in droplets], options, DROPLET)
 
 
+def get_droplet(options: argparse.Namespace) -> None:
+    droplets = ask("GET", f"/v2/droplets?name={options.names[0]}&page=1&per_page=200")["droplets"]
+    if len(droplets) != 1:
+        fail(f'Droplet with the name "{options.names[0]}" could not be found')
+    show([droplet_row(droplets[0])], options, DROPLET)
+
+
 def delete_droplets(options: argparse.Namespace) -> None:
     if not ask("GET", f"/v2/droplets?tag_name={options.tag_name}&page=1")["droplets"]:
         print(f'Nothing to delete: no Droplets are using the "{options.tag_name}" tag')
@@ -231,6 +238,7 @@ COMMANDS: Mapping[str, tuple[Callable[[argparse.Namespace], None], tuple[str, ..
         "--size --image",
     ),
     "droplet list": (list_droplets, (*TABLE, "--tag-name="), ""),
+    "droplet get": (get_droplet, TABLE, ""),
     "droplet delete": (delete_droplets, ("--tag-name=", "--force"), ""),
     "ssh": (log_in, ("--ssh-command=",), ""),
 }

@@ -26,7 +26,7 @@ import shlex
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, TypeVar
@@ -91,10 +91,12 @@ class Region:
         user_data: str = "",
         image: Path | None = None,
         memory_mib: int = MEMORY_MIB,
+        keys: Sequence[str] = (),
     ) -> Droplet:
         """Make a droplet and return it switched off; `address` is its private one.
 
         `image` is a directory made by disk.py or `Droplet.bake`, and else that of Debian 13.
+        The owners of these public `keys` can log in by SSH.
         """
         droplet = Droplet(lab=self.lab, name=name, memory_mib=memory_mib)
         image = image or disk.debian()
@@ -102,7 +104,7 @@ class Region:
         with contextlib.ExitStack() as undo:
             undo.callback(droplet.destroy)
             disk.overlay(image, droplet.disk)
-            droplet.describe(address, user_data)
+            droplet.describe(address, user_data, keys)
             for port in droplet.ports:
                 self.lab.run("ip", "tuntap", "add", port, "mode", "tap")
             for port, bridge in zip(droplet.ports, (PUBLIC_BRIDGE, BRIDGE), strict=True):
@@ -135,7 +137,7 @@ class Droplet:
     def __repr__(self) -> str:
         return f"Droplet({self.name!r})"
 
-    def describe(self, address: str, user_data: str) -> None:
+    def describe(self, address: str, user_data: str, keys: Sequence[str] = ()) -> None:
         """Write the document that the metadata service has for it, with a new droplet id.
 
         `address` is the private one; the public one ends with the same number.
@@ -162,7 +164,7 @@ class Droplet:
             "hostname": self.name,
             "user_data": user_data,
             "vendor_data": VENDOR_DATA,
-            "public_keys": [],
+            "public_keys": list(keys),
             "region": "lab1",
             "interfaces": {"public": [public_interface], "private": [private_interface]},
             "floating_ip": no_address,

@@ -1,8 +1,8 @@
 """Runs the README's commands, word for word, on a Debian with nothing but what they install.
 
-`sudo .venv/bin/python -m tests.lab.readme bookworm` runs the commands under "Try it", and types
-`nodeagent diagnose` into the shell that one of them opens. With `--only 'make (demo|enter)'` it
-runs those that match, and the first one, which installs what the others need.
+`sudo .venv/bin/python -m tests.lab.readme bookworm` runs the commands under "In a checkout", and
+types `nodeagent diagnose` into the shell that one of them opens. With `--only 'make (demo|enter)'`
+it runs those that match, and the first one, which installs what the others need.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ exec chroot . /bin/sh -ec 'umount --lazy /mnt; exec /bin/sh -e /root/commands'
 
 
 def commands() -> list[str]:
-    """The lines of code under "Try it", without their comments."""
-    text = (PROJECT / "README.md").read_text("utf-8").partition("\n## Try it\n")[2]
+    """The lines of code under "In a checkout", without their comments."""
+    text = (PROJECT / "README.md").read_text("utf-8").partition("\n## In a checkout\n")[2]
     blocks = re.findall(r"```console\n(.*?)```", text.partition("\n## ")[0], re.DOTALL)
     return [line.partition("  #")[0].rstrip() for line in "".join(blocks).splitlines()]
 

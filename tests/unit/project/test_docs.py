@@ -69,7 +69,11 @@ def fences(*languages: str) -> list[tuple[str, str]]:
 
 def shell_commands() -> list[tuple[str, str]]:
     """What is given to nodeagent, in code that people copy and between backquotes."""
-    found = [(page, code.replace("\\\n", "")) for page, code in fences("console", "sh")]
+    found = [
+        (page, command.text.replace("\\\n", ""))
+        for page, code in fences("console", "sh")
+        for command in pages.commands(code)
+    ]
     found += [
         (page, token.content)
         for page, text in PAGES.items()
@@ -98,7 +102,18 @@ def test_every_command_is_one(page: str, call: str) -> None:
     assert code == 0 or "arguments are required" in said.getvalue(), f"{page}: {said.getvalue()}"
 
 
-@pytest.mark.parametrize(("page", "example"), fences("yaml"))
+STACKS = [each for each in fences("yaml") if each[1].startswith("# hello.yaml\n")]
+
+
+def test_the_first_application_has_the_same_ten_lines_on_both_pages() -> None:
+    [stack] = {text for _, text in STACKS}
+    assert [page for page, _ in STACKS] == ["README.md", "docs/quick-start.md"]
+    assert len(stack.splitlines()[1:]) == 10
+
+
+@pytest.mark.parametrize(
+    ("page", "example"), [each for each in fences("yaml") if each not in STACKS]
+)
 def test_every_example_of_a_spec_is_valid(page: str, example: str) -> None:
     """Also a part of one: it stands in an otherwise good file."""
     keys = yaml.safe_load(example)
