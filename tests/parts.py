@@ -78,6 +78,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_secrets.py": 150,
     "lab/test_service_clients.py": 150,
     "lab/test_services.py": 290,
+    "project/test_site.py": 90,
     "lab/test_soak.py": 250,
     "contract/test_swarm_manager.py": 20,
     "lab/test_time_to_ready.py": 150,
