@@ -76,7 +76,7 @@ MOVED = {
         how clients connect | classic | -H tcp://ADDRESS:4000
         the way to native | classic | worker/swarm-mode""",
     "updates.md": """
-        only when asked for | operations | Only with this in every node's spec
+        only when asked for | operations | only if every node's spec asks for it
         the kernel and major versions | operations | stays within its major version
         a newer major version | spec | major version that updates go to
         Consul's image | operations | pulls the same tag again
