@@ -124,6 +124,7 @@ UPDATE_ASKED = STATE / "update-asked"  # when somebody typed `nodeagent update -
 WENT_DOWN = STATE / "went-down"  # the boot at whose end this node asked to be drained
 TRAITS_TOLD = STATE / "traits-told"  # the servers may know labels of this node: steps/labels.py
 ADOPTED = STATE / "adopted.json"  # its Engine was in its Swarm before: see steps/adoption.py
+BAKED = STATE / "baked.yaml"  # what this machine's image was baked with: operations/baked.py
 COLD = STATE / "cold"  # what `recover` copied or set aside, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see steps/backups/shelf.py
 BACKUP_WORK = STATE / "backup-work"  # while one is taken

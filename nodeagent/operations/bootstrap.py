@@ -13,6 +13,8 @@ from __future__ import annotations
 import io
 import re
 import tarfile
+import zipfile
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -31,7 +33,7 @@ from nodeagent.errors import (
     UsageError,
 )
 from nodeagent.machine.protocols import Clock, Files, Pki, Shell, Web
-from nodeagent.operations import cluster_files, machines, userdata
+from nodeagent.operations import baked, cluster_files, machines, userdata
 from nodeagent.operations.backups.source import Source
 from nodeagent.operations.machines import MachineFacts, Target
 from nodeagent.operations.userdata import StagedFile
@@ -39,6 +41,7 @@ from nodeagent.spec import spec
 from nodeagent.spec.kinds import PRIVATE
 from nodeagent.spec.spec import NEW_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 from nodeagent.steps import ports
+from nodeagent.steps.identity import NODE_NAME
 
 PATIENCE_S = 600.0  # for a machine to boot, and for a node to be ready
 LOGIN_S = 90.0  # for one that answers and refuses the login
@@ -62,6 +65,7 @@ echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 
 T = TypeVar("T")
 FactsByName = Mapping[str, MachineFacts]  # by the names of the targets
+Sections = Mapping[str, Any]  # of a cluster file
 FilesByRole = dict[Role, tuple[StagedFile, ...]]
 
 
@@ -108,11 +112,15 @@ class Bootstrap:
         running_servers = [server for server in order.servers if server not in new_targets]
         if order.source is not None:
             self._check_restoration(order.source, running_servers)
+        images = _baked_sections(new_targets, facts)
         if new_targets and running_servers:
             staged = self.files_from(running_servers[0], new_targets)
         elif new_targets:
-            cluster = self.cluster(order, new_cluster(order, facts))
+            cluster = self.cluster(order, new_cluster(order, facts), images)
             staged = self.first_files(order, new_targets, cluster)
+        for target in new_targets:
+            image = images.get(target.name, {})
+            self._tell_of(target, facts[target.name], image, staged[target.role])
         self.at_once(lambda target: self.install(target, staged[target.role]), new_targets)
         self.at_once(self.wait_ready, order.targets)
         return self.write_user_data(order)
@@ -196,9 +204,10 @@ class Bootstrap:
             _check_machine(target, facts[target.name], order.name)
         for target in order.targets:
             check_processor(target.name, facts[target.name].processor, order.program)
+        new_targets = _without_cluster(order.targets, facts)
+        _check_host_names(new_targets, facts)
         if order.may_be_open:
             return
-        new_targets = _without_cluster(order.targets, facts)
         are_open = self.at_once(self._is_open, new_targets)
         open_names = []
         for target, is_open in zip(new_targets, are_open, strict=True):
@@ -268,13 +277,20 @@ class Bootstrap:
             staged[role] = userdata.staged_files(cluster, role, secrets_json)
         return staged
 
-    def cluster(self, order: Order, found: Cluster) -> Cluster:
-        """Return the new cluster: as its owner's file says, and else as it was `found`."""
+    def cluster(
+        self, order: Order, found: Cluster, images: Mapping[str, Sections] | None = None
+    ) -> Cluster:
+        """Return the new cluster: as its owner's file says, and else as it was `found`.
+
+        Between the two comes a backup, or else what the machines' images were baked with.
+        """
         file = order.directory / "cluster.yaml"
         owners_text = self.files.read(file) or ""
         defaults = spec.dump(found)
         if order.source is not None:
             defaults = _as_it_was(order.source, defaults)
+        elif images:
+            defaults |= self._from_image(order, images, owners_text)
         text = completed(owners_text, defaults)
         cluster = spec.parse(text, str(file), Cluster)
         servers = len(order.servers)
@@ -284,6 +300,37 @@ class Bootstrap:
                 f"the list has {servers} for {order.name}: correct one of them"
             )
         return cluster
+
+    def _from_image(self, order: Order, images: Mapping[str, Sections], text: str) -> Sections:
+        """Return what a server's image was baked with, and the owner's `text` has no word on.
+
+        No worker's image counts: its root would choose what the servers run.
+        """
+        server = next((server.name for server in order.servers if server.name in images), None)
+        if server is None:
+            return {}
+        owners_keys = _keys_in(text) or {}
+        taken = {key: value for key, value in images[server].items() if key not in owners_keys}
+        if taken:
+            self.say(f"{server}: the cluster takes from its baked image: {', '.join(taken)}")
+        return taken
+
+    def _tell_of(
+        self, target: Target, facts: MachineFacts, image: Sections, files: Sequence[StagedFile]
+    ) -> None:
+        """Say where a node of these files will not be what the list or its image promises."""
+        if facts.hostname != target.name.lower():
+            self.say(
+                f"{target.name}: the cluster will call it {facts.hostname}, which is its host name"
+            )
+        if "engine" not in image:
+            return
+        node = spec.parse(files[0].text, f"node.yaml of {target.name}", Spec)
+        if spec.dump(node.engine) != image["engine"]:
+            self.say(
+                f"{target.name}: its image was baked with another `engine` than the cluster has, "
+                f"and it gets the cluster's; to keep the image's, put that into {paths.SPEC} there"
+            )
 
     def _send(self, server: Target, file: Path, place: Path, digest: str) -> None:
         """Have the other machines find a file at this server."""
@@ -378,10 +425,62 @@ def _check_machine(target: Target, facts: MachineFacts, cluster: str) -> None:
         )
 
 
+def _check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
+    """Refuse host names that are taken or cannot name a node: such a machine is never ready.
+
+    They are left to their owner to change, as /etc/hosts, mail and certificates may go by them.
+    """
+    counts = Counter(machine.hostname for machine in facts.values())
+    node_names = {machine.hostname for machine in facts.values() if machine.cluster}
+    faults = []
+    commands = []
+    for target in new_targets:
+        hostname = facts[target.name].hostname
+        if hostname == target.name.lower() and hostname not in node_names:
+            continue  # it is the others that have to give way
+        if counts[hostname] == 1 and re.fullmatch(NODE_NAME, hostname):
+            continue
+        faults.append(f"{target.name} is called {hostname!r}")
+        login = target.ssh if "@" in target.ssh else f"root@{target.ssh}"
+        sudo = "" if login.startswith("root@") else "sudo "
+        name = "NAME" if target.name.lower() in node_names else target.name
+        commands.append(f"ssh {login} {sudo}hostnamectl set-hostname {name}")
+    if faults:
+        raise RefusedError(
+            f"{', '.join(faults)}, and each node needs a host name of its own, of letters, digits "
+            f"and dashes: {' && '.join(commands)}"
+        )
+
+
+def _baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, Sections]:
+    """Return what the images of these machines were baked with, by name; raises SpecError."""
+    images: dict[str, Sections] = {}
+    for target in targets:
+        text = facts[target.name].baked
+        if text:
+            images[target.name] = baked.parse(text, target.name)
+    return images
+
+
+def _processor_of(program: Path) -> str:
+    """Return which kind of processor a release's file is for; "" where it does not say.
+
+    Its name ends in that, unless it was installed as `nodeagent`. So does what it runs first.
+    """
+    named = re.search(r"-(x86_64|aarch64)\.pyz$", program.name)
+    if named:
+        return named[1]
+    try:
+        with zipfile.ZipFile(program) as archive:
+            call = re.search(rb"^main\('(\w+)'\)$", archive.read("__main__.py"), re.MULTILINE)
+    except (OSError, KeyError, zipfile.BadZipFile):
+        return ""
+    return call[1].decode() if call else ""
+
+
 def check_processor(name: str, processor: str, program: Path) -> None:
-    """A release has a file for each kind of processor, which its name ends in."""
-    built_for = re.search(r"-(x86_64|aarch64)\.pyz$", program.name)
-    if built_for and processor != built_for[1]:
+    """A release has a file for each kind of processor."""
+    if _processor_of(program) not in ("", processor):
         raise RefusedError(
             f"{name} has another kind of processor ({processor}) than {program.name} "
             "is for: name its file with --program"
@@ -416,17 +515,23 @@ def _as_it_was(source: Source, defaults: Mapping[str, Any]) -> dict[str, Any]:
     return saved | {key: defaults[key] for key in ("servers", "address", "join")}
 
 
+def _keys_in(text: str) -> dict[str, Any] | None:
+    """Return what the owner's cluster file holds; None where that is no keys."""
+    try:
+        content = yaml.safe_load(text) or {}
+    except yaml.YAMLError:
+        return None
+    return content if isinstance(content, dict) else None
+
+
 def completed(text: str, defaults: Mapping[str, Any]) -> str:
     """Return the owner's cluster file with those of the defaults whose keys it lacks.
 
     The owner's lines stay where they are, because messages name them by their numbers. A text that
     holds no keys is returned as it is: whoever parses it says what is wrong.
     """
-    try:
-        content: Any = yaml.safe_load(text) or {}
-    except yaml.YAMLError:
-        return text
-    if not isinstance(content, dict):
+    content = _keys_in(text)
+    if content is None:
         return text
     missing = {}
     for key, value in defaults.items():

@@ -16,12 +16,12 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.agent.before_daemons import BESIDE
-from nodeagent.converge.changes import RemoveTree, StopUnit
+from nodeagent.converge.changes import RemoveTree, StopUnit, WriteFile
 from nodeagent.converge.cycle import Apply, make, run_cycle
 from nodeagent.converge.plan import Plan, Step, done
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine.protocols import Host
-from nodeagent.operations import reset
+from nodeagent.operations import baked, reset
 from nodeagent.operations.userdata import STAGE
 from nodeagent.spec.spec import Cluster, Spec
 from nodeagent.steps import consul, consul_runtime, engine, engine_store, identity, kernel, mode
@@ -81,6 +81,9 @@ def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
         cycle = run_cycle(node, host, steps, lambda _: None, apply)
     if node.consul.runtime != "unit":  # else clones give the archive to further machines
         apply(RemoveTree(paths.IMAGES), host)  # of what is loaded or unpacked now
+    record = baked.record(cluster)
+    if host.files.read(paths.BAKED) != record:
+        apply(WriteFile(paths.BAKED, record, 0o600), host)
 
 
 def _some_address(host: Host) -> str:

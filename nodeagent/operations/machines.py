@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 from nodeagent.errors import HostError, UsageError
 from nodeagent.machine import json_text
+from nodeagent.machine.model import short_name
+from nodeagent.machine.terminal_text import one_line
 from nodeagent.spec.spec import Role
 from nodeagent.steps.identity import NODE_NAME
 
@@ -20,7 +22,7 @@ LOGIN = re.compile(r"(\w[\w.-]*@)?[\w:][\w.:-]*", re.ASCII)
 # Runs on a new machine by `python3 - ADDRESS`, with the machine's address in the cluster's network.
 # It needs nothing but Python, changes nothing, and prints the fields of MachineFacts as JSON.
 LOOK = r"""
-import ipaddress, json, pathlib, platform, re, subprocess, sys, urllib.request
+import ipaddress, json, os, pathlib, platform, re, subprocess, sys, urllib.request
 own = sys.argv[1]
 cards = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"]))
 entries = [entry for card in cards for entry in card.get("addr_info", ())]
@@ -35,7 +37,10 @@ except (OSError, ValueError):
     private = ""
 spec = pathlib.Path("/etc/nodeagent/node.yaml")
 cluster = re.search(r"^cluster: *['\"]?([\w-]+)", spec.read_text() if spec.exists() else "", re.M)
+baked = pathlib.Path("/var/lib/nodeagent/baked.yaml")
 print(json.dumps({
+    "hostname": platform.node(),
+    "baked": baked.read_text(errors="replace") if os.access(baked, os.R_OK) else "",
     "network": network[0] if network else "",
     "is_told": private == own,
     "cluster": cluster[1] if cluster else "",
@@ -64,6 +69,8 @@ class MachineFacts:
     cluster: str  # whose node it is already; "": none
     processor: str  # as `uname -m` has it
     python: tuple[int, int]
+    hostname: str  # as nodes are named, whatever the list calls it; it may be no name for one
+    baked: str  # the text of paths.BAKED; "": it is not from a baked image
 
 
 def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
@@ -156,9 +163,18 @@ def read_answer(name: str, output: str) -> MachineFacts:
             cluster=_word(answer["cluster"]),
             processor=_word(answer["processor"]),
             python=(int(major), int(minor)),
+            hostname=short_name(one_line(_text(answer["hostname"])[:64])),
+            baked=_text(answer["baked"]),
         )
     except (ValueError, TypeError, KeyError) as error:
         raise HostError("look at", name, f"unclear answer: {output[:200]}") from error
+
+
+def _text(value: object) -> str:
+    """Return a text as it is; raises TypeError for anything else."""
+    if not isinstance(value, str):
+        raise TypeError("not a text")
+    return value
 
 
 def _word(text: str) -> str:

@@ -36,6 +36,8 @@ STRANGER = {
     "cluster": "other",
     "processor": "x86_64",
     "python": [3, 12],
+    "hostname": "server1",
+    "baked": "",
 }
 
 

@@ -7,6 +7,7 @@ import io
 import json
 import subprocess
 import tarfile
+import zipfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
@@ -23,11 +24,12 @@ from nodeagent.errors import (
     SpecError,
     UsageError,
 )
-from nodeagent.operations import bootstrap, machines, userdata
+from nodeagent.operations import bootstrap, image, machines, userdata
 from nodeagent.operations.bootstrap import Bootstrap, Order
 from nodeagent.spec import spec
 from nodeagent.spec.spec import Cluster, Role
-from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
+from tests.unit.clusters.native import cluster as simulated_cluster
+from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb, make_spec
 
 LIST = "server1 203.0.113.1 10.0.0.1\nworker1 203.0.113.2 10.0.0.2\n"
 PROGRAM = "a release"
@@ -70,7 +72,9 @@ class FakeShell:
         word = command.split()[0]
         self.commands.append((machine, word))
         if word == "python3":
-            return json.dumps(remote.about)
+            number = machine.rpartition(".")[2]
+            name = "server1" if number == "1" else f"worker{int(number) - 1}"
+            return json.dumps({"hostname": name, "baked": "", **remote.about})
         if command == bootstrap.INSTALL:
             with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
                 for entry in archive:
@@ -273,3 +277,119 @@ def test_a_program_that_did_not_arrive_whole_is_not_kept(tmp_path: Path, *, is_w
     command = ["sh", "-c", bootstrap.KEEP, "sh", str(file), digest]
     done = subprocess.run(command, input=sent, text=True, capture_output=True)
     assert (done.returncode == 0, file.exists()) == (is_whole, is_whole)
+
+
+def test_the_processor_of_a_program_that_is_installed_as_nodeagent(tmp_path: Path) -> None:
+    """Its name tells none then."""
+    with zipfile.ZipFile(tmp_path / "nodeagent", "w") as archive:
+        archive.writestr("__main__.py", "def main(machine): ...\n\nmain('aarch64')\n")
+    bootstrap.check_processor("server1", "aarch64", tmp_path / "nodeagent")
+    with pytest.raises(RefusedError, match="another kind of processor"):
+        bootstrap.check_processor("server1", "x86_64", tmp_path / "nodeagent")
+
+
+# -- host names
+
+RENAME_SERVER = "ssh root@203.0.113.1 hostnamectl set-hostname server1"
+RENAME_WORKER = "ssh root@203.0.113.2 hostnamectl set-hostname worker1"
+
+
+@pytest.mark.parametrize(
+    ("server", "worker", "commands"),
+    [
+        pytest.param(
+            a_machine(hostname="debian"),
+            a_machine(hostname="Debian.example.com"),
+            f"{RENAME_SERVER} && {RENAME_WORKER}",
+            id="the-images-name",
+        ),
+        pytest.param(a_machine(), a_machine(hostname="server1"), RENAME_WORKER, id="a-copy"),
+        pytest.param(a_machine(), a_machine(hostname="my_box"), RENAME_WORKER, id="no-nodes-name"),
+        pytest.param(
+            a_machine(hostname="debian", cluster="demo"),
+            a_machine(hostname="debian"),
+            RENAME_WORKER,
+            id="a-node-keeps-its-name",
+        ),
+        pytest.param(
+            a_machine(hostname="worker1", cluster="demo"),
+            a_machine(),
+            "ssh root@203.0.113.2 hostnamectl set-hostname NAME",
+            id="the-lists-name-is-taken",
+        ),
+    ],
+)
+def test_host_names_that_cannot_name_the_nodes(
+    server: Remote, worker: Remote, commands: str
+) -> None:
+    lab = rig(server1=server, worker2=worker)
+    with pytest.raises(RefusedError, match="needs a host name of its own") as caught:
+        lab.run()
+    assert str(caught.value).endswith(f": {commands}")
+    assert not server.installed
+    assert not worker.installed
+
+
+def test_who_logs_in_as_a_user_renames_with_sudo() -> None:
+    lab = rig()
+    lab.shell.remotes["me@203.0.113.2"] = a_machine(hostname="server1")
+    with pytest.raises(RefusedError, match=r"ssh me@203\.0\.113\.2 sudo hostnamectl set-hostname"):
+        lab.run(LIST.replace("203.0.113.2", "me@203.0.113.2"))
+
+
+def test_another_name_than_the_lists_is_told_once() -> None:
+    lab = rig(server1=a_machine(hostname="Server1.example.com"), worker2=a_machine(hostname="vps7"))
+    lab.run()
+    lab.run()
+    told = [line for line in lab.said if "host name" in line]
+    assert told == ["worker1: the cluster will call it vps7, which is its host name"]
+
+
+# -- machines from an image
+
+ENGINE = {"options": {"labels": ["baked=yes"]}}
+
+
+def from_an_image(**keys: str) -> Remote:
+    """A machine whose image was baked with these keys, and sealed."""
+    machine = simulated_cluster(workers=0).machine(make_spec("worker"), "10.10.0.23")
+    machine.files.remove(paths.SECRETS)
+    image.bake(make_spec(**keys), machine.host)
+    image.seal(machine.host)
+    return a_machine(baked=machine.files.read(paths.BAKED) or "")
+
+
+def test_a_cluster_from_an_image_keeps_what_was_baked() -> None:
+    keys = {"engine": json.dumps(ENGINE), "kernel": "{reboot: never}", "domain": "elsewhere"}
+    lab = rig(server1=from_an_image(**keys), worker2=from_an_image(**keys))
+    lab.run()
+    for remote in lab.shell.remotes.values():
+        node = spec.parse(json.dumps(spec_of(remote)), "node.yaml", spec.Spec)
+        assert spec.dump(node.engine) == ENGINE
+        assert (node.consul.image, node.kernel.reboot) == (make_spec().consul.image, "never")
+        assert node.domain == "consul", "no image has that in it"
+    assert [line for line in lab.said if "baked" in line] == [
+        "server1: the cluster takes from its baked image: consul, engine, kernel"
+    ]
+
+
+@pytest.mark.parametrize("who", ["server1", "worker1"])
+def test_baked_options_that_the_cluster_has_not_are_named(who: str) -> None:
+    """The owner's file comes before an image; and no worker chooses what the servers run."""
+    remote = from_an_image(engine=json.dumps(ENGINE))
+    lab = rig(server1=remote) if who == "server1" else rig(worker2=remote)
+    if who == "server1":
+        a_file_of("engine: {log: {max_file: 3}}")(lab)
+    lab.run()
+    assert "labels" not in json.dumps(spec_of(remote))
+    assert (
+        f"{who}: its image was baked with another `engine` than the cluster has, and it gets the "
+        "cluster's; to keep the image's, put that into /etc/nodeagent/node.yaml there"
+    ) in lab.said
+
+
+def test_a_damaged_record_of_an_image_is_not_blamed_on_the_owners_file() -> None:
+    lab = rig(server1=a_machine(baked="engine: [7]"))
+    with pytest.raises(SpecError, match=r"server1:/var/lib/nodeagent/baked\.yaml"):
+        lab.run()
+    assert not lab.shell.remotes["203.0.113.1"].installed

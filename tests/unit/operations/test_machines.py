@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import http.server
 import json
+import socket
 import subprocess
 import sys
 import threading
 
 import pytest
 
+from nodeagent import paths
 from nodeagent.errors import HostError, UsageError
 from nodeagent.operations import machines
 from nodeagent.operations.machines import Target
@@ -124,10 +126,15 @@ def test_the_look_at_a_machine_runs_with_nothing_but_python() -> None:
     facts = machines.read_answer("here", done.stdout)
     assert (facts.network, facts.python) == ("127.0.0.0/8", sys.version_info[:2])
     assert facts.is_told
+    assert facts.hostname == socket.gethostname().partition(".")[0].lower()
+    assert f'"{paths.BAKED}"' in machines.LOOK
     assert json.loads(done.stdout)["processor"] in ("x86_64", "aarch64")
 
 
-GOOD = {"network": "", "is_told": True, "cluster": "", "processor": "x86_64", "python": [3, 12]}
+GOOD = {
+    **{"network": "", "is_told": True, "cluster": "", "processor": "x86_64", "python": [3, 12]},
+    **{"hostname": "server1", "baked": ""},
+}
 
 
 @pytest.mark.parametrize(
@@ -141,6 +148,8 @@ GOOD = {"network": "", "is_told": True, "cluster": "", "processor": "x86_64", "p
         pytest.param(json.dumps({**GOOD, "cluster": "a\nnodeagent: all is well"}), id="a-line"),
         pytest.param(json.dumps({**GOOD, "network": "x" * 999}), id="too-long"),
         pytest.param(json.dumps({**GOOD, "processor": None}), id="nothing"),
+        pytest.param(json.dumps({**GOOD, "hostname": 7}), id="no-name"),
+        pytest.param(json.dumps({**GOOD, "baked": {}}), id="no-text"),
     ],
 )
 def test_an_unclear_answer_is_an_error(answer: str) -> None:
