@@ -87,8 +87,15 @@ def run(arguments: argparse.Namespace) -> int:
             "need its address there"
         )
     if arguments.role is None:
-        return write_files(cluster, secrets_file, keys)
-    return write_one(cluster, arguments.role, secrets_file, keys)
+        code = write_files(cluster, secrets_file, keys)
+    else:
+        code = write_one(cluster, arguments.role, secrets_file, keys)
+    if not (cluster.agent.url or cluster.agent.package or cluster.agent.sha256):
+        log.warning(
+            "the cluster file has no `agent`, so this installs no nodeagent, and is for machines "
+            "from an image that has it; for others, set agent.url to the file of a release"
+        )
+    return code
 
 
 def with_backup(

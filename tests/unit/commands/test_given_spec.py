@@ -77,3 +77,23 @@ def test_the_first_server_needs_nobodys_address(
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         *("cluster.yaml", "secrets.json", "server.yaml")
     ]
+
+
+@pytest.mark.parametrize(
+    ("agent", "is_said"),
+    [
+        pytest.param("", True, id="for-an-image"),
+        pytest.param("agent: {package: nodeagent}", False, id="by-pip"),
+        pytest.param(f"agent: {{sha256: {'ab' * 32}}}", False, id="from-the-servers"),
+    ],
+)
+def test_user_data_that_brings_no_program_says_so(
+    agent: str, tmp_path: Path, capfd: pytest.CaptureFixture[str], *, is_said: bool
+) -> None:
+    file = tmp_path / "cluster.yaml"
+    keys = "cluster: demo\nservers: 1\naddress: eth1\njoin: [10.10.0.11]\nsecurity: off\n"
+    file.write_text(keys + agent)
+    assert cli.main(["user-data", "--role", "server", str(file)]) == 0
+    said = capfd.readouterr()
+    assert said.out.startswith("#cloud-config\n")
+    assert ("has no `agent`, so this installs no nodeagent" in said.err) == is_said
