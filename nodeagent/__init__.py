@@ -3,4 +3,4 @@
 __version__ = "0.2.0"
 #: Tells two builds of one version apart, and says nothing of their order. `make dist` writes it
 #: into the self-contained files; a checkout and the wheel have none.
-BUILD = ""
+__build__ = ""

@@ -23,7 +23,7 @@ from functools import partial
 from importlib import import_module
 from typing import ClassVar, TextIO
 
-from nodeagent import __version__
+from nodeagent import __build__, __version__
 from nodeagent.commands.arguments import Parser
 from nodeagent.commands.verbs import VERBS
 from nodeagent.errors import Exit, HostError, NodeagentError
@@ -137,7 +137,8 @@ def make_parser(words: Sequence[str] | None = None) -> argparse.ArgumentParser:
         formatter_class=help_format,
         epilog=EXIT_CODES,
     )
-    parser.add_argument("--version", action="version", version=f"nodeagent {__version__}")
+    build = f" (build {__build__})" if __build__ else ""
+    parser.add_argument("--version", action="version", version=f"nodeagent {__version__}{build}")
     parser.add_argument("-v", "--verbose", action="store_true", help="log more")
     verbs = parser.add_subparsers(title="verbs", dest="verb", required=True, metavar="VERB")
 

@@ -140,7 +140,7 @@ def name_build(site: Path, wheel: Path) -> None:
     made_of = wheel.read_bytes() + START.read_bytes() + " ".join(packages).encode()
     build = hashlib.sha256(made_of).hexdigest()[:8]
     text = (site / ABOUT).read_text("utf-8")
-    (site / ABOUT).write_text(text.replace('BUILD = ""', f'BUILD = "{build}"'), "utf-8")
+    (site / ABOUT).write_text(text.replace('__build__ = ""', f'__build__ = "{build}"'), "utf-8")
 
 
 def pack(site: Path, file: Path, machine: str) -> None:

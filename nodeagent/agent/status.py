@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from nodeagent import __version__, paths
+from nodeagent import __build__, __version__, paths
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 
@@ -156,6 +156,7 @@ class StatusFile:
         head = {
             "schema_version": SCHEMA_VERSION,
             "agent_version": __version__,
+            "agent_build": __build__,
             "node": self.node,
             "pid": self.pid,
             "about": self.about,

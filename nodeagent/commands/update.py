@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.node import need_root
-from nodeagent.errors import Exit, RefusedError
+from nodeagent.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Host
@@ -36,10 +37,13 @@ def add_to(verbs: Any) -> None:
         action="store_true",
         help="do not wait for the window: on a server for all nodes, on a worker for this one",
     )
+    parser.add_argument("--json", action="store_true", help="what is due, as JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0; raises RefusedError where the spec asks for no updates."""
+    if arguments.now and arguments.json:
+        raise UsageError("--now lists nothing, so --json has no use: drop one")
     need_root("update")
     from nodeagent.agent.status import columns
     from nodeagent.converge import pause
@@ -57,7 +61,11 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
     _look(host)
-    sys.stdout.write(update_list.text(spec, host, columns()))
+    listed = update_list.read(spec, host)
+    if arguments.json:
+        print(json.dumps(listed, indent=2))
+    else:
+        sys.stdout.write(update_list.text(listed, columns()))
     return Exit.OK
 
 

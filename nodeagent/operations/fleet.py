@@ -11,6 +11,7 @@ Root on a worker writes what Consul has of that worker, so all of it is made pla
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -31,7 +32,7 @@ AGENTS = f"{HTTP}/health/service/{NODE_SERVICE}?stale"
 SERVICES = f"{HTTP}/catalog/services?stale"
 CRITICAL = f"{HTTP}/health/state/critical?stale"
 TIMEOUT_S = 1.0  # of each question
-MOST_CHARACTERS = 20  # of a role and of a version
+MOST_CHARACTERS = 20  # of a role, a version and a build
 LONGEST_REPORT = 4096  # Consul cuts what an agent reports there, and no other registration
 # What Consul puts before the output of a check whose last report is too old.
 EXPIRED = re.compile(r"TTL expired(?: \(last output before timeout follows\): )?")
@@ -127,9 +128,21 @@ def _summary(nodes: list[JsonObject], has_leader: bool) -> str:
         parts.append(f"missing: {', '.join(missing)}")
     if old:
         parts.append(f"old: {', '.join(old)}")
+    parts += _other_builds(nodes)
     if not has_leader:
         parts.append("Consul has no leader; these are the last known states")
     return "; ".join(parts)
+
+
+def _other_builds(nodes: list[JsonObject]) -> list[str]:
+    """Words for nodes of the newest version whose builds differ: `updates` leaves them so."""
+    newest = [node for node in nodes if node["build"] and not node["is_old"]]
+    counts = Counter(node["build"] for node in newest)
+    if len(counts) < 2:
+        return []
+    [(usual, _)] = counts.most_common(1)
+    others = [f"{node['name']} ({node['build']})" for node in newest if node["build"] != usual]
+    return [f"builds differ from {usual}: {', '.join(others)}"]
 
 
 def _nodes(members: list[JsonObject], agents: list[JsonObject]) -> list[JsonObject]:
@@ -164,6 +177,7 @@ def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
     address = ""
     role = ""
     version = ""
+    build = ""
     report = ""
     if agent is not None:
         service = agent["Service"]
@@ -172,6 +186,7 @@ def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
         address = agent["Node"]["Address"]
         role = first_tag[:MOST_CHARACTERS]
         version = meta.get("version", "")[:MOST_CHARACTERS]
+        build = meta.get("build", "")[:MOST_CHARACTERS]
         report = _report(agent)[:LONGEST_REPORT]
     state, sentence = _standing(is_alive, report)
     return {
@@ -179,6 +194,7 @@ def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
         "address": address,
         "role": role,
         "version": version,
+        "build": build,
         "state": state,
         "sentence": sentence,
     }

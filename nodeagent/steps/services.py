@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from nodeagent import __version__, paths
+from nodeagent import __build__, __version__, paths
 from nodeagent.converge.cluster_changes import Deregister, Register
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError
@@ -138,6 +138,7 @@ def services_of(
     by_token = {"access": access} if access else {}
     # For acting servers of release 0.1.0; later ones read where only servers can write.
     by_release = {"release": release} if release else {}
+    by_build = {"build": __build__} if __build__ else {}
     by_mtu = {"mtu": str(own_mtu)} if own_mtu < mtu.USUAL else {}
     node = Service(
         name=NODE_SERVICE,
@@ -149,6 +150,7 @@ def services_of(
             "swarm_node": node_id,
             **by_token,
             **by_release,
+            **by_build,
             **by_mtu,
             **(ABLE if spec.is_server else {}),
         },

@@ -92,7 +92,7 @@ def test_nobody_installs_his_program(nodes: list[Machine]) -> None:
     wait_until(have_looked, 180, "all servers to have looked for releases")
     for machine in nodes[:3]:
         assert look(machine)["due"] == []
-        assert machine.run("nodeagent", "--version").stdout == f"nodeagent {__version__}\n"
+        assert machine.sh("nodeagent --version").split()[:2] == ["nodeagent", __version__]
         assert machine.run("test", "-e", "/root/owned", check=False).returncode == 1
 
 

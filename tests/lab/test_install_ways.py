@@ -305,7 +305,7 @@ def test_into_a_tree_that_is_not_running(lab: Lab, data: dict[str, Any]) -> None
         assert not list((machine.root / "run").glob("nodeagent*"))
         host.run("rm", "-r", machine.root / "root/.shiv", timeout_s=60)
         said = host.run(*inside, "nodeagent", "--version", timeout_s=30)
-        assert said.stdout == f"nodeagent {__version__}\n"
+        assert said.stdout.startswith(f"nodeagent {__version__} (build ")
         again = host.run(*inside, "nodeagent", "install", "--no-start", timeout_s=60)
         assert (again.stdout, again.stderr) == ("", "")
     finally:

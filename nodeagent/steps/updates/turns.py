@@ -103,7 +103,7 @@ def look(spec: Spec, host: Host, cluster: MembersState) -> TurnsState:
 
 def plan(spec: Spec, state: TurnsState) -> list[Change]:
     """Return what brings the present turn on, or begins the next one."""
-    newest_release = _newest_release(spec, state.cluster)
+    newest_release = _newest_release(spec, state.cluster, state.turn.release)
     if newest_release != state.turn.release:
         turn = replace(state.turn, release=newest_release)
         return [_write(spec, state, turn, "tell the nodes of the newest nodeagent on a server")]
@@ -120,13 +120,17 @@ def _write(spec: Spec, state: TurnsState, turn: Turn, reason: str) -> Change:
     return UpdateRecord(key, turn.dump(), state.turn_index, reason)
 
 
-def _newest_release(spec: Spec, cluster: MembersState) -> str:
+def _newest_release(spec: Spec, cluster: MembersState, chosen: str) -> str:
     """Return the newest nodeagent that any server has for all nodes, as `VERSION SHA256`.
 
     Only servers can write where this is read: whoever chooses it has all machines run his program.
+    Nothing says which of two builds of one version is newer. So the one that was `chosen` stays
+    while a server has it, and all nodes get the same.
     """
     keys = Keys(spec.key_prefix)
     releases = [cluster.entry(keys.release(node)).value for node in cluster.voters]
+    if chosen in releases:
+        releases.insert(0, chosen)  # of equals, max takes the first
     return max(releases, key=numbers_of_release, default="")
 
 

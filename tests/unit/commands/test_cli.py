@@ -33,6 +33,7 @@ from tests.unit.expect import GOLDEN, assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
 
 SECURED = SPEC.replace("role: server\n", "").replace("[]\nsecurity: off", "[10.10.0.11]")
+SECURED += "agent: {package: nodeagent}\n"
 VERBS = [
     *("run", "apply", "plan", "drain", "leave", "reset", "status", "diagnose", "changes"),
     *("timeline", "update", "services", "compose", "consul"),
@@ -122,8 +123,10 @@ def test_every_option_has_help() -> None:
             assert action.help or has_own, f"{verb} {action.option_strings or action.dest}"
 
 
-def test_version(capfd: Out) -> None:
+def test_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     assert shown(capfd, "--version") == f"nodeagent {__version__}\n"
+    monkeypatch.setattr(cli, "__build__", "1a2b3c4d")
+    assert shown(capfd, "--version") == f"nodeagent {__version__} (build 1a2b3c4d)\n"
 
 
 @pytest.mark.parametrize(

@@ -131,3 +131,28 @@ def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
     assert len(table) < 3 * fleet.LONGEST_REPORT, "with the spaces before each line"
     for line in table.splitlines():
         assert line.isprintable()
+
+
+@pytest.mark.parametrize(
+    ("builds", "says"),
+    [
+        pytest.param(["0.2.0 aa", "0.2.0 aa", "0.2.0 aa"], "", id="one-build"),
+        pytest.param(["0.2.0 aa", "0.2.0 aa", "0.2.0 "], "", id="one-by-pip"),
+        pytest.param(["0.2.0 aa", "0.2.0 aa", "0.1.9 bb"], "; old: s2 (0.1.9)", id="an-old-one"),
+        pytest.param(
+            ["0.2.0 bb", "0.2.0 aa", "0.2.0 aa"],
+            "; builds differ from aa: s0 (bb)",
+            id="two-builds",
+        ),
+    ],
+)
+def test_builds_of_one_version_are_told_apart(builds: list[str], says: str) -> None:
+    agents = []
+    for number, text in enumerate(builds):
+        version, _, build = text.partition(" ")
+        agents.append(agent(f"s{number}", READY, version=version))
+        agents[-1]["Service"]["Meta"]["build"] = build
+    found = fleet.read(probes(*agents))
+    assert_fits(found, "cluster.schema.json")
+    assert found["sentence"] == f"3 of 3 nodes are ready{says}"
+    assert [f"{node['version']} {node['build']}" for node in found["nodes"]] == builds

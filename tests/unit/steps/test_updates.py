@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from nodeagent import paths
+from nodeagent import __version__, cli, paths
+from nodeagent.commands import update as update_verb
 from nodeagent.converge.changes import RemoveFile
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.cycle import Cycle
+from nodeagent.errors import Exit
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.machine.updater import Upgrade
 from nodeagent.operations import update_list
@@ -21,8 +24,10 @@ from nodeagent.steps.updates import step, turns, window
 from nodeagent.steps.updates.records import Report, Turn, Work
 from nodeagent.steps.updates.step import GUARDS, STEP, UpdatesState
 from nodeagent.steps.updates.turns import LATE_S
+from tests.unit.agent.test_status import assert_fits
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle
+from tests.unit.expect import assert_golden
 from tests.unit.fakes import Machine, World, made_once, make_spec
 
 ENGINE = Upgrade("docker.io", "28.1.5", "28.5.2", is_security=False)
@@ -148,13 +153,31 @@ def work_of(machine: Machine) -> Work:
     return Work.parse(machine.files.read(paths.UPDATES))
 
 
+@pytest.mark.parametrize("name", ["server11", "worker21"])
+def test_what_is_due_as_json(
+    name: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    world = updated_cluster(CLOSED)
+    make_due(world, ENGINE)
+    machine = world.machines[name]
+    monkeypatch.setattr(update_verb, "need_root", lambda _: None)
+    monkeypatch.setattr(update_verb, "spec_with_updates", lambda: machine.spec)
+    monkeypatch.setattr("nodeagent.machine.adapters.node.this_machine", lambda: machine.host)
+    assert cli.main(["update", "--json"]) == 0
+    printed = capfd.readouterr().out
+    assert_fits(json.loads(printed), "update.schema.json")
+    assert_golden(f"update.{machine.spec.role}.json", printed)
+    assert cli.main(["update", "--json", "--now"]) == Exit.USAGE
+    assert not machine.files.exists(paths.UPDATE_ASKED)
+
+
 def test_one_node_at_a_time_and_the_leader_last() -> None:
     world = updated_cluster()
     make_due(world, ENGINE, KERNEL, EDITOR)
     for machine in world.machines.values():
         machine.updater.available.remove(EDITOR)  # it is neither; see the next test
     server = world.machines["server11"]
-    assert update_list.text(server.spec, server.host, 80).splitlines() == [
+    assert update_list.text(update_list.read(server.spec, server.host), 80).splitlines() == [
         "worker21, worker22, server12, server13, server11: docker.io 28.1.5 to 28.5.2,",
         "  linux-image-amd64 6.12.1 to 6.12.9",
         "one node after another, window: 22:00-23:00 (UTC); to begin now:",
@@ -374,8 +397,9 @@ def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> No
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
-    words = " ".join(update_list.text(server.spec, server.host, 80).split())
+    words = " ".join(update_list.text(update_list.read(server.spec, server.host), 80).split())
     assert "once that is mended: sudo nodeagent update --now" in words
+    assert "No space left on device" in update_list.read(server.spec, server.host)["stopped"]
     failed = turn(world)
     ask(world.machines["worker22"])  # it cannot speak for worker21
     for _ in rounds(world, 10):
@@ -571,6 +595,20 @@ def test_the_newest_release_of_any_server_goes_to_all(monkeypatch: pytest.Monkey
     offer_release(world, sha256)
     assert turn(world).release == f"99.0 {sha256}"
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {("nodeagent",)}
+
+
+@pytest.mark.parametrize("digests", ["19", "91"])
+def test_of_two_builds_of_a_version_all_get_the_first(digests: str) -> None:
+    """Neither a digest nor a server's name says which is newer; and who has that version stays."""
+    world = updated_cluster(packages="[nodeagent]")
+    first, second = (digit * 64 for digit in digests)
+    world.machines["server12"].files.texts[paths.RELEASE_DIGEST] = first
+    offer_release(world, first)
+    for name in ("server11", "server13"):
+        world.machines[name].files.texts[paths.RELEASE_DIGEST] = second
+    offer_release(world, second)
+    assert turn(world).release == f"{__version__} {first}"
+    assert {work_of(machine).due for machine in world.machines.values()} == {()}
 
 
 @pytest.mark.parametrize("acting", ["of this release", "of 0.1.0"])
