@@ -1,0 +1,40 @@
+groups:
+  - name: cluster
+    rules:
+      - alert: NodeDown
+        expr: up{job="node"} == 0
+        for: 10m  # an update with a reboot takes less
+        annotations:
+          summary: "{{ $labels.instance }} does not answer, or is drained"
+
+      - alert: NodeNotReady
+        expr: nodeagent_state{state="ready"} == 0
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} is not ready: run nodeagent diagnose there"
+
+      - alert: AgentSilent
+        expr: >-
+          up{job="node"} == 1 unless on (instance)
+          time() - node_textfile_mtime_seconds{file=~".*nodeagent.prom"} < 120
+        annotations:
+          summary: "nodeagent on {{ $labels.instance }} has stopped, or writes no metrics"
+
+      - alert: NodeCertificateExpires  # it is renewed 15 days before
+        expr: nodeagent_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} is not renewed"
+
+      - alert: NoBackupSent  # backups.send in cluster.yaml touches the file
+        expr: absent(time() - node_textfile_mtime_seconds{file=~".*backup.prom"} < 2 * 3600)
+        for: 1h
+        annotations:
+          summary: "No backup has left the cluster for hours: run nodeagent status --cluster"
+
+      - alert: DiskFull  # at 20 %, nodeagent has removed the images that it can
+        expr: >-
+          node_filesystem_avail_bytes{fstype=~"ext4|xfs|btrfs"}
+          / node_filesystem_size_bytes < 0.1
+        for: 10m
+        annotations:
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} has less than 10 % free"

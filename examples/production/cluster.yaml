@@ -1,0 +1,35 @@
+# The cluster of docs/production.md. docs/spec.md has all keys.
+cluster: prod
+servers: 3              # one can be away: updated, rebooted or lost
+address: 10.10.0.0/16   # your private network; on droplets: metadata:private
+balance: true           # spread the tasks again when a node is back
+
+consul:
+  image: hashicorp/consul:1.22
+
+# Everything else that containers publish answers only the cluster's machines.
+ports:
+  public: [80, 443]
+
+# One node at a time. The site is down while the database's node has its turn.
+updates:
+  window: Tue,Wed 02:00-05:00   # UTC
+  packages: [security, engine]
+
+# Both commands run as root, on any of the servers.
+backups:
+  every: 1h
+  # A backup holds no volumes, so the database is dumped into it.
+  before: >-
+    PGPASSWORD=$(cat /root/db_password)
+    docker run --rm --log-driver none --network site_database --env PGPASSWORD
+    postgres:17 pg_dump --host db --username app app > app.sql
+  # The time of backup.prom tells Prometheus when the last one has left.
+  send: >-
+    rclone --config /root/rclone.conf copy "$1" away:prod &&
+    touch /var/lib/prometheus/node-exporter/backup.prom
+
+engine:
+  log: {driver: local, max_size: 20m, max_file: 5}
+  options:                    # keys of daemon.json
+    no-new-privileges: true   # setuid programs in containers gain nothing
