@@ -63,6 +63,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_pause.py": 250,
     "lab/test_ports.py": 420,
     "lab/test_power.py": 330,
+    "lab/test_production.py": 400,
     "lab/test_quick_start.py": 340,
     "lab/test_races.py": 200,
     "lab/test_readme.py": 350,

@@ -441,6 +441,16 @@ def box_archive() -> Path:
     return stored("box-image", [BOX_IMAGE, _busybox_version(), 2], build, ".tar")
 
 
+def write_box_with(path: Path, tag: str, directory: Path, config: Mapping[str, object]) -> None:
+    """Write the archive of an image that has busybox, and over it all that is in a directory."""
+    tree = _box_tree()
+    for file in directory.rglob("*"):
+        content = None if file.is_dir() else file.read_bytes()
+        mode = file.stat().st_mode & 0o7777
+        tree[str(file.relative_to(directory))] = _Entry(content=content, mode=mode)
+    _write_image(path, tag, tree, config)
+
+
 def swarm_archive() -> Path:
     """The archive of `SWARM_IMAGE` for `docker load`.
 

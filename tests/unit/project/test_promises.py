@@ -214,6 +214,17 @@ SHOWN_BY = {
             pages::other_options_by_validate_plan_and_apply
             attacks::nothing_listens_but_what_is_in_this_table""",
     },
+    "production.md": {
+        "An example for production": "production::prometheus_has_every_node_and_the_rules",
+        "Create the cluster": "production::monitoring_is_closed_to_a_stranger",
+        "Deploy": """
+            production::each_server_answers_with_a_certificate_that_verifies
+            production::the_application_is_updated_without_a_failed_request
+            production::the_operator_is_told_of_an_agent_that_has_stopped""",
+        "Limits": """
+            production::a_row_outlasts_a_reboot_of_the_databases_node
+            production::a_backup_leaves_the_cluster_with_the_database_in_it""",
+    },
     "classic.md": {
         "Classic Swarm": "classic_cluster::clients_find_the_primary_by_srv",
         "What is different": "other_machines::the_cluster_of_the_article",
