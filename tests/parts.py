@@ -17,6 +17,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_attacks.py": 250,
     "lab/test_backups.py": 450,
     "lab/test_bad_input.py": 190,
+    "lab/test_bootstrap.py": 90,
     "lab/test_canaries.py": 120,
     "lab/test_changes.py": 700,
     "lab/test_classic_cluster.py": 600,
