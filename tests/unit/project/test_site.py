@@ -7,6 +7,7 @@ import http.server
 import json
 import os
 import queue
+import re
 import shutil
 import signal
 import subprocess
@@ -23,6 +24,8 @@ from tests.unit.project.named_tests import TESTS
 
 pytestmark = pytest.mark.full
 
+# After a prompt: with its here-document, or with the lines that continue it.
+COMMAND = re.compile(r"^\$ (.*<<END\n(?:.*\n)*?END|(?:.*\\\n)*.*)", re.MULTILINE)
 BROWSER_FLAGS = (
     "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking "
     "--disable-component-update --disable-sync"
@@ -92,11 +95,5 @@ def test_a_button_copies_commands_without_prompts_and_output(measured: dict[str,
     copies = [copy for page in measured.values() for copy in page["copies"]]
     assert len(copies) >= 30
     for copy in copies:
-        shown, copied = copy["shown"].splitlines(), copy["copied"].splitlines()
-        commands = [line.removeprefix("$ ") for line in shown if line.startswith("$ ")]
-        if not commands:
-            assert copied == shown
-        elif "\\\n" in copy["shown"] or "<<" in copy["shown"]:  # a command of several lines
-            assert set(commands) <= set(copied)
-        else:
-            assert copied == commands
+        commands = COMMAND.findall(copy["shown"])
+        assert copy["copied"] == ("\n".join(commands) or copy["shown"].removesuffix("\n"))
