@@ -27,7 +27,7 @@ PAGES = {
     for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/**/*.md"))
 }
 MARKDOWN = MarkdownIt().enable("table")
-MOST_WORDS = 40_000  # in all of docs/**/*.md
+MOST_WORDS = 23_500  # in all of docs/**/*.md
 BASE = {"cluster": "demo", "servers": 3, "address": "eth1", "join": ["10.10.0.11"]}
 
 

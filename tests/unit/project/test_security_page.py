@@ -211,8 +211,7 @@ SHOWN_BY: dict[str, tuple[str, ...]] = {
         "lab/test_attacks.py::test_nothing_listens_but_what_is_in_this_table",
     ),
     "Let your provider's firewall": (
-        "lab/test_quick_start.py::test_five_commands_make_a_cluster",
-        "lab/test_quick_start.py::test_without_a_firewall_no_cluster_is_made",
+        "lab/test_quick_start.py::test_commands_that_are_left_out_or_typed_twice",
     ),
     "UDP 4789 matters most": (
         "lab/test_attacks.py::test_nothing_listens_but_what_is_in_this_table",

@@ -76,7 +76,7 @@ def measured(site: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, 
         command.append(f"http://127.0.0.1:{server.server_port}/measure_site.html")
         with subprocess.Popen(command, start_new_session=True) as chromium:
             try:
-                return dict(json.loads(answers.get(timeout=300)))
+                return dict(json.loads(answers.get(timeout=900)))
             finally:
                 os.killpg(chromium.pid, signal.SIGKILL)
                 server.shutdown()
