@@ -67,6 +67,7 @@ services:
     image: prom/node-exporter:v1.9.0
     command:
       - --path.rootfs=/host
+      - --path.procfs=/host/proc
       - --collector.textfile.directory=/host/var/lib/prometheus/node-exporter
     ports: [{mode: host, published: 9100, target: 9100}]  # not in ports.public
     volumes: ["/:/host:ro"]
