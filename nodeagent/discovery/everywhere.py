@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from nodeagent import paths
-from nodeagent.discovery import beside, set_aside
+from nodeagent.discovery import beside, set_aside, stranded
 from nodeagent.discovery.published import is_known, setting
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
@@ -125,6 +125,7 @@ class Publisher:
             return False
         self._nodes_seen_at = now
         set_aside.settle(self.host, Keys(spec.key_prefix))
+        stranded.settle(self.host, Keys(spec.key_prefix))
         return True
 
     def settle(self) -> None:

@@ -117,6 +117,9 @@ class SwarmEngine(Protocol):
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
         """Return the tasks of all services, with the last ones that have ended; managers only."""
 
+    def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
+        """Return the same of each service that lacks some, by its name; managers only."""
+
     def swarm_update(self, service: SwarmService, spec: JsonObject) -> None:
         """Give a service another spec, unless it has changed or gone meanwhile; managers only."""
 

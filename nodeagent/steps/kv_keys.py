@@ -47,6 +47,11 @@ class Keys:
         return f"{self.prefix}worker/set-aside"
 
     @property
+    def stranded(self) -> str:
+        """The services whose tasks have left a node and run nowhere, which workers cannot see."""
+        return f"{self.prefix}worker/stranded"
+
+    @property
     def releases(self) -> str:
         """The prefix of the releases that servers have for all nodes."""
         return f"{self.prefix}worker/releases/"

@@ -282,6 +282,8 @@ def test_a_job_that_has_ended_lacks_no_task(machine: Machine) -> None:
         assert engine.swarm_lacking() == 0
         machine.sh(f"{create} --detach --name web --replicas 2 {images.BOX_IMAGE} false")
         assert engine.swarm_lacking() > 0
+        wait_until(lambda: engine.swarm_tasks_of_lacking().get("web"), 30, "its tasks")
+        assert set(engine.swarm_tasks_of_lacking()) <= {"web"}
     finally:
         engine.swarm_leave()
 

@@ -30,6 +30,7 @@ from tests.lab.test_diagnose import be_well, diagnose, paused
 PLACES = {"server-w1": "10.10.6.81", "worker-w1": "10.10.6.82"}
 NAME = "packages.example.org"
 KEYRING = "/usr/share/keyrings/owners.gpg"
+HOOK = "/etc/apt/apt.conf.d/80mine"
 CONTAINERS = "/var/lib/docker/containers"
 RESTART_ENGINE = "systemctl reset-failed docker; systemctl restart docker"
 SERVE = f"{BOX_IMAGE} httpd -f -h /www"
@@ -166,6 +167,18 @@ TROUBLES = (
         "use.packages",
         ("Failed to fetch", "/etc/apt/sources.list was edited"),
     ),
+    Trouble(
+        "a-hook-that-fails",
+        f"""echo 'APT::Update::Pre-Invoke {{"/usr/local/bin/gone";}};' >{HOOK}""",
+        "use.packages",
+        (f"a hook in {HOOK} fails", "/usr/local/bin/gone: not found"),
+    ),
+    Trouble(
+        "names-that-only-containers-miss",
+        "iptables -t raw -I PREROUTING -i docker0 -p udp --dport 53 -j DROP",
+        "use.names",
+        (f"in container web, {NAME}", "PREROUTING -i docker0"),
+    ),
     Trouble("stopped-by-hand", "docker stop -t 0 web", "use.aside", ("web was stopped by hand",)),
 )
 
@@ -249,6 +262,31 @@ def test_caprover_619_a_drained_node_is_said_on_both(pair: list[Machine]) -> Non
     finding_with(worker, "use.aside", f"node {worker.name} gets no tasks", "drained", "since 20")
     follow(server, finding_with(server, "use.tasks", "pinned runs 0 of 1", "drained"))
     be_well(worker, 60)
+
+
+def test_a_worker_says_that_its_service_finds_no_node(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    server.sh("docker service update --detach --constraint-add node.labels.disk==ssd pinned")
+    try:
+        words = ("pinned does not run on this node", "no suitable node", "node.labels.disk==ssd")
+        finding_with(worker, "use.tasks", *words)
+    finally:
+        server.sh("docker service update --detach --constraint-rm node.labels.disk==ssd pinned")
+    be_well(worker, 90)
+
+
+def test_a_hook_is_tried_apart_and_is_not_blamed_for_that(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    hooks = ("touch /tmp/hooked", "touch /etc/hooked", "systemctl stop docker")
+    listed = " ".join(f'"{hook}";' for hook in hooks)
+    worker.sh(f"echo 'APT::Update::Post-Invoke {{{listed}}};' >{HOOK}")
+    try:
+        be_well(worker, 30)
+        worker.sh("test ! -e /tmp/hooked && test ! -e /etc/hooked && systemctl is-active docker")
+    finally:
+        worker.sh(f"rm {HOOK}")
 
 
 def test_pi_hole_1891_a_container_that_wants_port_53(pair: list[Machine]) -> None:

@@ -145,9 +145,11 @@ def examine(machine: Machine, damage: Damage, *, is_paused: bool) -> Outcome:
             machine.run("nodeagent", "resume", check=False)
     is_repaired = result == "mended" or is_well_within(machine, 30)
     is_whole = shell(machine, BELONGINGS) == belongings
-    if shell(machine, damage.state) != state or not is_repaired:
+    needs_restoring = shell(machine, damage.state) != state or not is_repaired
+    if needs_restoring:
         shell(machine, damage.restore)
-    be_well(machine, 180)
+    if needs_restoring or result == "mended":  # else it was seen well a moment ago
+        be_well(machine, 180)
     is_whole = is_whole or shell(machine, BELONGINGS) == belongings
     return Outcome(
         role=machine.name.partition("-")[0],

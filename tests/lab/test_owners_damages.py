@@ -8,6 +8,7 @@ and nothing may be lost by it.
 |---|---|
 | `NODEAGENT_OWNERS_DAMAGES` | how many count, of both roles together |
 | `NODEAGENT_OWNERS_SEED` | which ones; without it, others after each commit |
+| `NODEAGENT_OWNERS_WITHOUT` | `1:130` leaves out the first 130 that seed 1 draws for each role |
 | `NODEAGENT_OWNERS_LOG` | a file for what has come out; a later run goes on behind it |
 """
 
@@ -74,7 +75,7 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
     node = owners_pair.node(pair, role)
     possible = owners_damages.every(node)
     is_remembered = settle(node)
-    for damage in owners_damages.shuffled(possible, 2 * chosen_seed + ROLES.index(role)):
+    for damage in draw(possible, role, chosen_seed, os.environ.get("NODEAGENT_OWNERS_WITHOUT", "")):
         if sum(outcome.has_harmed for outcome in done) >= count / len(ROLES):
             break
         if any(outcome.damage == str(damage) for outcome in done):
@@ -107,6 +108,15 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
     assert len(counted) - len(missed) >= share * len(counted), list(map(str, missed))
     if count >= MANY:
         assert [outcome.damage for outcome in missed if outcome.result == "silent"] == []
+
+
+def draw(possible: list[OwnersDamage], role: str, number: int, without: str) -> list[OwnersDamage]:
+    """Return them in the order of a seed, `without` the first ones of another: `SEED:COUNT`."""
+    if without:
+        other_seed, count = map(int, without.split(":"))
+        known = set(draw(possible, role, other_seed, "")[:count])
+        possible = [damage for damage in possible if damage not in known]
+    return owners_damages.shuffled(possible, 2 * number + ROLES.index(role))
 
 
 def remember(machine: Machine) -> bool:
@@ -226,6 +236,11 @@ def test_kinds_take_turns_in_the_same_order_for_the_same_seed() -> None:
     assert drawn == owners_damages.shuffled(made, 1) != owners_damages.shuffled(made, 2)
     assert Counter(damage.kind for damage in drawn[:5]) == {"apt": 2, "ports": 2, "clocks": 1}
     assert Counter(drawn) == Counter(made)
+
+
+def test_a_draw_can_leave_out_those_of_an_earlier_one() -> None:
+    made = [made_up(kind, number) for kind in ("apt", "ports") for number in range(9)]
+    assert set(draw(made, "worker", 2, "1:5")) == set(draw(made, "worker", 1, "")[5:])
 
 
 @pytest.mark.parametrize(

@@ -34,6 +34,10 @@ def _failed(facts: Facts, source: Source[Trials]) -> dict[str, str]:
 def _names(facts: Facts) -> Iterator[Finding]:
     failed = _failed(facts, trials.NAMES)
     for name, words in list(failed.items())[:1]:
+        if name.startswith(trials.IN_CONTAINER):  # the machine's own come first, and resolve
+            marks = f"53 {ADDRESS} {paths.DAEMON_JSON}"
+            yield warning(cause=f"{name} does not resolve any more: {words}", marks=marks)
+            return
         yield Finding(
             cause=f"{name} does not resolve on this machine any more: {words}",
             evidence=(f"getaddrinfo fails for {', '.join(failed)}",),
@@ -143,13 +147,17 @@ def _marks(container: Container) -> str:
 def _tasks(facts: Facts) -> Iterator[Finding]:
     for lack in facts.newer(meant.LACKS, []):
         service = lack["service"]
-        how = f"runs {lack['count']} tasks" if lack["count"] else "keeps failing on this node"
+        how = f"runs {lack['count']} tasks" if lack["count"] else "does not run on this node"
         look = f"docker service ps --no-trunc {shlex.quote(service)}"
         aside = [each for each in facts.known(meant.ASIDE) or () if each["kind"] == "node"]
         waits = aside if "not available" in lack["error"] else []
+        evidence = [_aside_finding(each).cause for each in waits]
+        if lack.get("constraints") and "constraints" in lack["error"]:
+            evidence.append(f"its constraints: {lack['constraints']}")
         yield Finding(
             cause=f"service {service} {how}: {_gist(lack['error'])}",
-            evidence=tuple(_aside_finding(each).cause for each in waits),
+            evidence=tuple(evidence),
+            may_pass=lack.get("is_new", False),
             fix=tuple(_aside_finding(each).fix[0] for each in waits)
             or (look if lack["count"] else f"# on a server: {look}",),
             explains=("use.ports",),

@@ -12,7 +12,8 @@ from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts.before import read_key, view, well
 from nodeagent.diagnose.facts.engine_config import decoded, options_in
-from nodeagent.discovery import set_aside
+from nodeagent.diagnose.facts.units import process
+from nodeagent.discovery import set_aside, stranded
 from nodeagent.errors import HostError
 from nodeagent.machine import stored_containers
 from nodeagent.machine.consul_api import section
@@ -26,6 +27,8 @@ from nodeagent.steps.updates.records import Work
 MOST_ASKED = 5  # containers or services, each with a call of its own
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
 AGAIN_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
+PLACED_S = 10.0  # within which a task that has ended has a successor on some node
+INITS = ("docker-init", "tini", "dumb-init")  # first processes that only wait for another one
 _TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
 
 
@@ -34,7 +37,7 @@ class Container(StoredContainer):
 
     did_run: bool  # when this node was last well
     had_policy: bool  # it ran then, with a restart policy that keeps it running
-    is_frozen: bool  # its process was sent SIGSTOP
+    is_frozen: bool  # its program was sent SIGSTOP; `pid` is that process's then
     health: str  # starting | unhealthy; else ""
     last_words: str  # of one that has ended, or of its health check
 
@@ -45,6 +48,8 @@ class Lack(TypedDict):
     service: str
     count: str  # `0 of 2`; "" where it is not known
     error: str  # the Swarm's words
+    constraints: str
+    is_new: bool  # the next task may run in a moment
 
 
 class Aside(TypedDict):
@@ -85,14 +90,15 @@ def _containers(context: Context) -> list[Container]:
     for container in sorted(stored, key=lambda each: -each["ended_at"]):
         if container["service"] and container["state"] not in ("running", "paused"):
             continue  # the Swarm has replaced it, or says why not
-        status = context.text(f"/proc/{container['pid']}/status") if container["pid"] else ""
         did_run = before.get(container["name"], Item()).value == "running"
         policy = before.get(f"{container['name']}: restart", Item()).value
+        frozen_pid = _frozen_pid(context, container["pid"]) if container["pid"] else 0
         more: Container = {
             **container,
             "did_run": did_run,
             "had_policy": did_run and policy in ("always", "unless-stopped"),
-            "is_frozen": "\nState:\tT" in status,
+            "is_frozen": bool(frozen_pid),
+            "pid": frozen_pid or container["pid"],
             "health": healths.get(container["id"], ""),
             "last_words": "",
         }
@@ -101,6 +107,14 @@ def _containers(context: Context) -> list[Container]:
     for each in ailing[:MOST_ASKED]:
         each["last_words"] = _last_words(context, each)
     return found
+
+
+def _frozen_pid(context: Context, pid: int) -> int:
+    """Return a container's first process, or the one below its init, if it is stopped; else 0."""
+    pids = [pid]
+    if context.text(f"/proc/{pid}/comm").strip() in INITS:
+        pids += map(int, context.text(f"/proc/{pid}/task/{pid}/children").split()[:1])
+    return next((each for each in pids if process(context, each)["state"] == "T"), 0)
 
 
 def _has_failed(container: Container) -> bool:
@@ -120,19 +134,27 @@ def _last_words(context: Context, container: Container) -> str:
 
 
 def _lacks(context: Context) -> list[Lack]:
-    """Return what a manager says; on a worker, what its Engine has logged of its own tasks."""
+    """Return what a manager says; on a worker, what has become of its own tasks."""
     services = _ask(context, "/services?status=true")
     if services is None:
-        return _failures_here(context)
+        return _lacks_here(context)
     lacks: list[Lack] = []
     for service in [each for each in services if _lacks_tasks(each)][:MOST_ASKED]:
         status = service["ServiceStatus"]
         tasks = _ask(context, "/tasks", service=[service["ID"]]) or []
-        error = _lasting_error(tasks, status["DesiredTasks"], context.probes.clock()["now"])
+        error, is_new = _why_missing(tasks, status["DesiredTasks"], context.probes.clock()["now"])
         if error:
+            spec = service["Spec"]
             count = f"{status['RunningTasks']} of {status['DesiredTasks']}"
-            lacks.append({"service": service["Spec"]["Name"], "count": count, "error": error})
+            constraints = section(spec, "TaskTemplate", "Placement").get("Constraints") or ()
+            lacks.append(_lack(spec["Name"], error, count, " ".join(constraints), is_new=is_new))
     return lacks
+
+
+def _lack(
+    service: str, error: str, count: str = "", constraints: str = "", *, is_new: bool
+) -> Lack:
+    return Lack(service=service, count=count, error=error, constraints=constraints, is_new=is_new)
 
 
 def _lacks_tasks(service: JsonObject) -> bool:
@@ -141,24 +163,43 @@ def _lacks_tasks(service: JsonObject) -> bool:
     return not is_job and status.get("RunningTasks", 0) < status.get("DesiredTasks", 0)
 
 
-def _lasting_error(tasks: list[JsonObject], desired: int, now: float) -> str:
-    """Return why tasks are missing; "" while they are only on their way."""
+def _why_missing(tasks: list[JsonObject], desired: int, now: float) -> tuple[str, bool]:
+    """Return why tasks are missing, and whether that is new; "" while they are on their way."""
     tasks.sort(key=lambda task: task["Status"]["Timestamp"], reverse=True)
     wanted = [task for task in tasks if task["DesiredState"] in ("running", "ready")]
     for task in wanted:
         if task["Status"]["State"] == "pending" and task["Status"].get("Err"):
-            is_lasting = now - time_of(task["CreatedAt"]) > AGAIN_S / 2
-            return str(task["Status"]["Err"]) if is_lasting else ""
+            return str(task["Status"]["Err"]), now - time_of(task["CreatedAt"]) < PLACED_S
     failed = [task["Status"] for task in tasks if task["Status"]["State"] in ("failed", "rejected")]
-    lately = [status for status in failed if now - time_of(status["Timestamp"]) < FAILED_WITHIN_S]
+    ages_s = [now - time_of(status["Timestamp"]) for status in failed]
     is_given_up = len(wanted) < desired and failed and tasks[0]["Status"] is failed[0]
-    if len(lately) > 1 or is_given_up:
-        return str(failed[0].get("Err", ""))
-    return ""
+    is_lasting = sum(age_s < FAILED_WITHIN_S for age_s in ages_s) > 1 or bool(is_given_up)
+    if is_lasting or (failed and ages_s[0] < AGAIN_S):
+        return str(failed[0].get("Err", "")), not is_lasting
+    return "", False
+
+
+def _lacks_here(context: Context) -> list[Lack]:
+    """Return one for each service; what the managers have written of it says most."""
+    lacks = (*_just_ended(context), *_failures_here(context), *_stranded(context))
+    return list({lack["service"]: lack for lack in lacks}.values())
+
+
+def _just_ended(context: Context) -> list[Lack]:
+    """Return the services whose last task here was ended a moment ago, to be moved perhaps."""
+    tasks = [each for each in context.once(containers) if each["service"]]
+    running = {task["service"] for task in tasks if task["state"] == "running"}
+    lacks = []
+    for task in tasks:
+        is_lately = context.probes.clock()["now"] - task["ended_at"] < PLACED_S
+        was_ended = task["is_told_to_stop"] or task["exit_code"]
+        if is_lately and was_ended and task["service"] not in running:
+            lacks.append(_lack(task["service"], "its task has just ended", is_new=True))
+    return lacks
 
 
 def _failures_here(context: Context) -> list[Lack]:
-    """Return the services of which one task after another fails here."""
+    """Return the services whose tasks fail here, as the Engine has logged it."""
     since = ("--since", f"-{FAILED_WITHIN_S:.0f}s")
     errors: dict[str, list[tuple[float, str]]] = {}
     for line in context.journal("-u", paths.ENGINE_UNIT, *since, lines=500):
@@ -166,10 +207,29 @@ def _failures_here(context: Context) -> list[Lack]:
             errors.setdefault(service_id, []).append((time_of(at), error.replace('\\"', '"')))
     now = context.probes.clock()["now"]
     names = {each["service_id"]: each["service"] for each in context.once(containers)}
+    running = {
+        each["service_id"] for each in context.once(containers) if each["state"] == "running"
+    }
+    lacks = []
+    for service_id, failures in errors.items():
+        at, error = failures[-1]
+        is_first = len(failures) == 1
+        if now - at < AGAIN_S and not (is_first and service_id in running):
+            lacks.append(_lack(names.get(service_id, service_id), error, is_new=is_first))
+    return lacks
+
+
+def _stranded(context: Context) -> list[Lack]:
+    """Return the services that have left this node, and that the managers find nowhere else."""
+    if context.spec is None:
+        return []
+    rows = stranded.parse(read_key(context, Keys(context.spec.key_prefix).stranded))
+    own_name = short_name(context.probes.hostname())
+    new_since = context.probes.clock()["now"] - PLACED_S
     return [
-        {"service": names.get(service_id, service_id), "count": "", "error": failures[-1][1]}
-        for service_id, failures in errors.items()
-        if len(failures) > 1 and now - failures[-1][0] < AGAIN_S
+        _lack(row.service, row.error, constraints=row.constraints, is_new=row.since > new_since)
+        for row in rows
+        if row.node == own_name
     ]
 
 

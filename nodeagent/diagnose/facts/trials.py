@@ -16,8 +16,9 @@ from pathlib import PurePosixPath
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object, at_once, outside
+from nodeagent.diagnose.facts import Context, Source, apt, as_object, at_once, outside
 from nodeagent.diagnose.facts.before import view, well
+from nodeagent.diagnose.facts.engine_config import decoded, options_in
 from nodeagent.diagnose.facts.meant import containers
 from nodeagent.errors import HostError
 from nodeagent.machine.consul_api import dns_place
@@ -25,38 +26,27 @@ from nodeagent.machine.probes import Place
 from nodeagent.machine.stored_containers import StoredContainer
 from nodeagent.picture import machine
 from nodeagent.spec.address import NoAddress, cluster_address
+from nodeagent.steps.resolv_conf import servers_in
 
 MOST_TRIALS = 100  # of one kind
 NAMES_S = 4.0
 CONNECT_S = (0.4, 1.6)  # the second try outlasts a packet that was lost
-APT_S = 10.0
+APT = "apt-get update"
 ANY_NAME = "any name below "  # is in no cache; that there is no such name is an answer
 NO_SUCH_NAME = ("Name or service not known", "No address associated with hostname")
+DOCKER_HUB = "registry-1.docker.io"
 CONTAINERD = "containerd.service"
-RUNTIME_PROGRAMS = ("containerd-shim-runc-v2", "runc")
+SHIM = "containerd-shim-runc-v2"
 NOBODY = 65534
 DIRECTORIES = ("/", "/tmp", "/var", "/var/log", str(paths.STATE))
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
 _FSTAB_PLACE = re.compile(r"(?m)^\s*[^#\s]\S*\s+(/\S*)\s(?!.*noauto)")
-APT = "apt-get update"
-# Nobody's hook is run, and what is fetched stays in memory. That is the signed head of each source;
-# its list of packages too where it has no head, or apt's files were changed since the time $1.
-_APT_UPDATE = """
-set -e; mount -t tmpfs tmpfs /var/cache/apt; cd /var/cache/apt; mkdir -p lists/partial
-cp -p /var/lib/apt/lists/*Release* lists 2>/dev/null || :
-echo '#clear APT::Update;' | tee lists.conf >heads.conf
-echo '#clear Acquire::IndexTargets;' >>heads.conf
-update() {
-    apt-get -qq -c "$1" -o Dir::State::Lists="$PWD/lists" -o Dir::State::Status=/dev/null \\
-        -o APT::Update::Error-Mode=any -o Acquire::Retries=1 -o Acquire::Retries::Delay=false \\
-        -o Acquire::http::Timeout=3 -o Acquire::https::Timeout=3 -o Acquire::Languages=none \\
-        -o Acquire::GzipIndexes=true -o pkgCacheFile::Generate=false \\
-        update 2>said || { grep -v 'Some index files' said >&2; exit 1; }
-    if grep 'Skipping acquire' said >&2; then exit 1; fi
-}
-update heads.conf
-if [ -n "$(find /etc/apt -newerct "@$1" -print -quit)" ] || ! ls lists/*Release >/dev/null 2>&1
-then update lists.conf; fi
+IN_CONTAINER = "in "  # begins the name of a trial of names that is made as a container
+MOST_NETWORKS = 3  # in each of which one container looks up a name
+# $1 is a container's resolv.conf, $2 its process, $3 the name.
+_LOOK_UP_INSIDE = """
+mount --bind "$1" /etc/resolv.conf || exit 0
+RES_OPTIONS='timeout:1 attempts:3' exec nsenter --target "$2" --net getent -s dns ahostsv4 "$3"
 """
 
 
@@ -83,20 +73,30 @@ def _tried(
     }
 
 
-def _names(context: Context) -> Trials:
-    """Look up the names that this machine has a use for, and any other below them."""
-    hosts = {"registry-1.docker.io"}
+def _hosts(context: Context) -> set[str]:
+    """Return the names that this machine has a use for: of packages' sources, and of registries."""
+    hosts = {DOCKER_HUB}
     for pattern in (*SOURCE_LISTS, str(paths.DAEMON_JSON)):
         for path in context.probes.glob(pattern):
             text = re.sub(r"(?m)^\s*#.*", "", context.text(path))
             hosts.update(re.findall(r"://(?:[^/@\s]*@)?([\w.-]+\.[a-z][\w-]*)\b", text))
     for container in context.once(containers):
         hosts.update(re.findall(r"^([\w.-]+\.[a-z][\w-]*)(?::\d+)?/", container["image"]))
+    return hosts
+
+
+def _names(context: Context) -> Trials:
+    """Look them up, and any other below them; and one as containers do."""
+    hosts = _hosts(context)
     names = sorted(hosts) + [f"{ANY_NAME}{host}" for host in sorted(hosts)[:3]]
     of_consul = f"consul.service.{context.spec.domain}" if context.spec else ""
     names += [of_consul] if of_consul else []
+    inside = _askers(context, min(hosts - {DOCKER_HUB}, default=DOCKER_HUB))
+    names += inside
 
     def trouble(name: str) -> str:
+        if name in inside:
+            return _look_up_inside(context, inside[name], name.split()[-1])
         for _ in range(2):
             words = context.probes.resolve(name.replace(ANY_NAME, f"x{uuid.uuid4().hex[:12]}."))
             if not words or (name.startswith(ANY_NAME) and words in NO_SUCH_NAME):
@@ -115,6 +115,32 @@ def _names(context: Context) -> Trials:
         return {name: troubles[name] for name in due if name in troubles}
 
     return _tried(context, names, try_all)
+
+
+def _askers(context: Context, host: str) -> dict[str, StoredContainer]:
+    """Return a container of each network by the name of its trial; those that were tried first."""
+    named = {f"{IN_CONTAINER}{title(each)}, {host}": each for each in _running(context)}
+    by_networks: dict[str, str] = {}
+    for name in sorted(named, key=lambda name: (name not in context.once(well).worked, name)):
+        networks = " ".join(named[name]["networks"])
+        if networks not in ("", "host", "none"):
+            by_networks.setdefault(networks, name)
+    return {name: named[name] for name in list(by_networks.values())[:MOST_NETWORKS]}
+
+
+def _look_up_inside(context: Context, container: StoredContainer, host: str) -> str:
+    """Ask from a container's network, and whom it asks; return what is wrong, or ""."""
+    file = f"{context.once(view).data_root}/containers/{container['id']}/resolv.conf"
+    script = ("sh", "-c", _LOOK_UP_INSIDE, "sh", file, str(container["pid"]), host)
+    try:
+        context.probes.run("unshare", "--mount", *script, timeout_s=NAMES_S)
+    except HostError:
+        with contextlib.suppress(HostError):
+            if context.text(f"/proc/{container['pid']}/cmdline"):  # else it has ended meanwhile
+                return (
+                    f"no address from {', '.join(servers_in(context.text(file))) or 'any server'}"
+                )
+    return ""
 
 
 def _consul_knows(context: Context, name: str) -> bool:
@@ -199,7 +225,8 @@ def _log_listeners(context: Context) -> Trials:
 def _disks(context: Context) -> Trials:
     """Write where the node and its containers do, as the user who does; look for their mounts."""
     seen = context.once(view)
-    places = {f"write to {path}": Place(path) for path in (*DIRECTORIES, seen.data_root)}
+    directories = (*DIRECTORIES, seen.data_root, *filter(context.has, apt.DIRECTORIES))
+    places = {f"write to {path}": Place(path) for path in directories}
     wanted = set(_FSTAB_PLACE.findall(context.text("/etc/fstab")))
     mounted = machine.mounts(seen)
     places |= {f"write to {path}": Place(path) for path in sorted(wanted & set(mounted))}
@@ -263,16 +290,22 @@ def _runtime(context: Context) -> Trials:
     variables = context.text(f"/proc/{pid}/environ").split("\0")
     search_path = [variable for variable in variables if variable.startswith("PATH=")]
 
+    programs = {SHIM: (SHIM, "-v"), "runc": ("runc", "--version")}
+    options = options_in(decoded(context.text(paths.DAEMON_JSON)))
+    with contextlib.suppress(KeyError, TypeError):  # it is runc, or a shim
+        runtime = options["runtimes"][options["default-runtime"]]
+        programs["runc"] = (str(runtime["path"]), "--version")
+
     def try_all(due: list[str]) -> dict[str, str]:
         troubles = dict.fromkeys(due, "")
         for program in due:
             try:
-                context.probes.run("env", *search_path, program, "-v", timeout_s=NAMES_S)
+                context.probes.run("env", *search_path, *programs[program], timeout_s=NAMES_S)
             except HostError as error:
                 troubles[program] = error.cause[:200]
         return troubles
 
-    return _tried(context, RUNTIME_PROGRAMS if search_path else (), try_all)
+    return _tried(context, programs if search_path else (), try_all)
 
 
 def _package_sources(context: Context) -> Trials:
@@ -280,12 +313,7 @@ def _package_sources(context: Context) -> Trials:
 
     def try_all(_due: list[str]) -> dict[str, str]:
         since = context.once(well).at or context.probes.clock()["now"]
-        script = ("sh", "-c", _APT_UPDATE, "sh", f"{since + 1:.0f}")
-        try:
-            context.probes.run("unshare", "--mount", *script, timeout_s=APT_S)
-        except HostError as error:
-            return {APT: " ".join(error.cause.split())[:600]}
-        return {APT: ""}
+        return {APT: apt.update_trouble(context.probes, since + 1)}
 
     return _tried(context, [APT] if context.has("/usr/bin/apt-get") else [], try_all)
 

@@ -215,19 +215,16 @@ class DockerDaemon:
             return sum(state in UNFINISHED for state in states)
 
     def swarm_lacking(self) -> int:
-        """Count by the services' own status, which Engines since 20.10 add to the list.
-
-        Of a job, tasks that have ended count there as missing ones.
-        """
         with self._call("list the services of the Swarm of") as client:
-            lacking = 0
-            for service in client.get("services", status="true"):
-                if service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}:
-                    continue
-                status = service.get("ServiceStatus") or {}
-                missing = status.get("DesiredTasks", 0) - status.get("RunningTasks", 0)
-                lacking += max(missing, 0)
-            return lacking
+            return sum(_missing_tasks(client).values())
+
+    def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
+        with self._call("list the tasks of the Swarm of") as client:
+            lists = {
+                name: client.get("tasks", filters=json.dumps({"service": [name]}))
+                for name in _missing_tasks(client)
+            }
+            return {name: tuple(map(SwarmTask.of, tasks)) for name, tasks in lists.items()}
 
     def swarm_services(self, label: str = "") -> tuple[SwarmService, ...]:
         filters = json.dumps({"label": [label]} if label else {})
@@ -531,6 +528,21 @@ def _unless_changed() -> Iterator[None]:
     except EngineRefusedError as error:
         if "update out of sequence" not in str(error):
             raise
+
+
+def _missing_tasks(client: EngineClient) -> dict[str, int]:
+    """Return how many tasks are missing, by the name of each service that lacks some.
+
+    Engines since 20.10 add a status to the list. Of a job, tasks that have ended count there as
+    missing ones.
+    """
+    missing = {}
+    for service in client.get("services", status="true"):
+        status = service.get("ServiceStatus") or {}
+        count = status.get("DesiredTasks", 0) - status.get("RunningTasks", 0)
+        if count > 0 and not service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}:
+            missing[service["Spec"]["Name"]] = count
+    return missing
 
 
 def _whole(client: EngineClient, path: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from typing import Any
@@ -80,10 +81,10 @@ NEXT = task("preparing", "running", 1)
     ("tasks", "error"),
     [
         ([task("preparing", "running", 300)], ""),
-        ([task("pending", "running", 2, "no suitable node")], ""),
+        ([task("pending", "running", 2, "no suitable node")], "new: no suitable node"),
         ([task("pending", "running", 30, "no suitable node")], "no suitable node"),
-        ([NEXT, task("failed", "shutdown", 6, "exit (1)")], ""),
-        ([NEXT, *(task("failed", "shutdown", age, "exit (1)") for age in (6, 999))], ""),
+        ([NEXT, task("failed", "shutdown", 6, "exit (1)")], "new: exit (1)"),
+        ([NEXT, *(task("failed", "shutdown", age, "exit (1)") for age in (66, 999))], ""),
         ([NEXT, *(task("rejected", "shutdown", age, "no image") for age in (6, 12))], "no image"),
         ([task("failed", "shutdown", 999, "exit (1)")], "exit (1)"),
         ([task("complete", "shutdown", 9), task("failed", "shutdown", 999, "exit (1)")], ""),
@@ -91,7 +92,76 @@ NEXT = task("preparing", "running", 1)
     ids=["pulls", "new", "waits", "once", "and-long-ago", "again", "given-up", "done-in-the-end"],
 )
 def test_why_a_task_is_missing(tasks: list[dict[str, Any]], error: str) -> None:
-    assert meant._lasting_error(tasks, 1, NOW) == error
+    words, is_new = meant._why_missing(tasks, 1, NOW)
+    assert f"{'new: ' if is_new else ''}{words}" == error
+
+
+def stored(probes: FakeProbes, name: str, service: str = "", **state: Any) -> None:
+    """Give the Engine the files of a container in its default network, which runs as process 7."""
+    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - state.pop("age_s", 999)))
+    usual = {"Running": True, "Pid": 7, "ExitCode": 0, "Error": "", "OOMKilled": False}
+    file = {
+        **{"ID": name, "Name": f"/{name}", "RestartCount": 0},
+        "State": {**usual, "StartedAt": at, "FinishedAt": at, **state},
+        "Config": {"Image": "box", "Labels": {"com.docker.swarm.service.name": service}},
+        "NetworkSettings": {"Networks": {"bridge": {}}},
+    }
+    settings = {"AutoRemove": False, "RestartPolicy": {"Name": ""}, "LogConfig": {"Type": "local"}}
+    place = f"/var/lib/docker/containers/{name}"
+    probes.files[f"{place}/config.v2.json"] = json.dumps(file)
+    probes.files[f"{place}/hostconfig.json"] = json.dumps(settings)
+    probes.files[f"{place}/resolv.conf"] = "nameserver 169.254.53.53\n"
+    probes.files["/proc/7/cmdline"] = "httpd"
+
+
+def test_one_container_of_a_network_looks_up_a_name_and_it_stays_the_same_one() -> None:
+    name = f"in container web, {HOST}"
+    probes = machine(name)
+    for container in ("a-newer-one", "web"):
+        stored(probes, container)
+    assert trials.NAMES.read(Context(probes))["failed"] == {name: "no address from 169.254.53.53"}
+    probes.commands["unshare",] = ""
+    assert trials.NAMES.read(Context(probes)) == {"worked": [name], "failed": {}}
+
+
+def test_the_runtime_that_is_tried_is_the_default_one() -> None:
+    probes = machine("runc")
+    probes.commands["systemctl",] = "Id=containerd.service\nMainPID=9\n"
+    probes.commands["env", "PATH=/bin", "runc"] = ""
+    probes.files["/proc/9/environ"] = "PATH=/bin"
+    assert trials.RUNTIME.read(Context(probes))["worked"] == ["runc"]
+    options = {"default-runtime": "gone", "runtimes": {"gone": {"path": "/bin/gone"}}}
+    probes.files[str(paths.DAEMON_JSON)] = json.dumps(options)
+    assert list(trials.RUNTIME.read(Context(probes))["failed"]) == ["runc"]
+
+
+@pytest.mark.parametrize(("first", "pid"), [("docker-init", 8), ("bash", 0)])
+def test_a_program_that_is_stopped_below_an_init(first: str, pid: int) -> None:
+    files = {"/proc/7/comm": first, "/proc/7/task/7/children": "8 9", "/proc/8/stat": "8 (a) T"}
+    assert meant._frozen_pid(Context(FakeProbes(files=files)), 7) == pid
+
+
+@pytest.mark.parametrize(
+    ("age_s", "noted_on", "lacks"),
+    [
+        (2, "", [("its task has just ended", True)]),
+        (60, "", []),
+        (60, "worker2", []),
+        (2, "server1", [("no suitable node", True)]),
+        (60, "server1", [("no suitable node", False)]),
+    ],
+    ids=["may-be-moved", "was-moved", "left-another-node", "waits", "finds-no-node"],
+)
+def test_what_a_worker_knows_of_a_task_that_has_left_it(
+    age_s: float, noted_on: str, lacks: list[tuple[str, bool]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probes = machine(commands={("journalctl",): ""})
+    stored(probes, "db.1", "db", Running=False, ExitCode=143, age_s=age_s)
+    record = json.dumps([[noted_on, "db", "no suitable node", "node.labels.db==1", NOW - age_s]])
+    monkeypatch.setattr(meant, "read_key", lambda *_: record)
+    context = Context(probes)
+    context.__dict__["spec"] = make_spec()
+    assert [(lack["error"], lack["is_new"]) for lack in meant.LACKS.read(context)] == lacks
 
 
 @pytest.mark.parametrize("is_enough", [True, False])

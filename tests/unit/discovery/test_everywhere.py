@@ -9,12 +9,13 @@ from functools import partial
 import pytest
 
 from nodeagent import paths
-from nodeagent.discovery import set_aside
+from nodeagent.discovery import set_aside, stranded
 from nodeagent.discovery.everywhere import Publisher, dump, parse
 from nodeagent.discovery.registrar import GRACE_S
 from nodeagent.errors import HostError
 from nodeagent.machine.containers import Published, RunningContainer, read_service
 from nodeagent.machine.model import EVERYWHERE_ID_PREFIX, JsonObject, Op
+from nodeagent.machine.swarm_services import SwarmTask
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.updates.records import Turn
 from tests.unit.clusters.native import ready_cluster
@@ -214,6 +215,42 @@ def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None
     notes = {"updated": Op("set", KEYS.update_turn, turn), "leaves": Op("set", KEYS.leaving(name))}
     server.host.consul.transact(notes[reason])
     assert noted(server) == {}
+
+
+@pytest.mark.parametrize(
+    ("availability", "state", "next_state", "error"),
+    [
+        ("active", "shutdown", "pending", "no suitable node"),
+        ("active", "failed", "", "exit (1)"),
+        ("active", "failed", "preparing", ""),
+        ("active", "complete", "", ""),
+        ("drain", "shutdown", "pending", ""),
+    ],
+    ids=["finds-no-node", "given-up", "on-its-way", "done", "drained"],
+)
+def test_a_service_that_a_node_has_lost_is_noted_until_it_runs(
+    world: World, availability: str, state: str, next_state: str, error: str
+) -> None:
+    server, name = drain(world, availability)
+    [node] = [node for node in server.host.engine.swarm_nodes() if node.name == name]
+    orchestrator = next(iter(world.swarms.values())).orchestrator
+    orchestrator.create("db", [node.id])
+    [running] = orchestrator.tasks
+    orchestrator.tasks[:] = [replace(running, state=state, is_wanted=False, error="exit (1)")]
+    if next_state:
+        orchestrator.tasks.append(SwarmTask("db", 1, "", next_state, True, "no suitable node", "1"))
+
+    def rows() -> list[stranded.Row]:
+        publisher(server).look()
+        entry = server.host.consul.get(KEYS.stranded).get(KEYS.stranded)
+        return stranded.parse(entry.value if entry else "")
+
+    expected = [(name, "db", error, "", server.host.clock.now())] if error else []
+    assert rows() == expected
+    server.host.clock.wait(5)
+    assert rows() == expected
+    orchestrator.tasks[:] = [running]
+    assert rows() == []
 
 
 def test_an_engine_that_is_stopped_is_not_asked(

@@ -371,6 +371,15 @@ class FakeEngine:
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
         return tuple(self._require_manager().orchestrator.tasks)
 
+    def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
+        orchestrator = self._require_manager().orchestrator
+        return {
+            name: tuple(task for task in orchestrator.tasks if task.service_id == name)
+            for name, service in orchestrator.services.items()
+            if len(orchestrator.running(name))
+            < service.spec["Mode"].get("Replicated", {}).get("Replicas", 0)
+        }
+
     def swarm_update(self, service: SwarmService, spec: JsonObject) -> None:
         self._require_manager().orchestrator.update(service, spec, self.swarm_nodes())
 

@@ -63,6 +63,12 @@ CASES = (
         "packages.example.net does not resolve",
         NO_NAMES | changed(OVER_TLS),
     ),
+    Case(
+        "inside",
+        "use.names",
+        "in container web, a.example does not resolve",
+        {"try.names": failed("in container web, a.example", "no address from 169.254.53.53")},
+    ),
     Case("gone", "use.disks", "/srv is not mounted", {"try.disks": failed("mount /srv", "none")}),
     Case("full", "use.disks", "/srv: No space", {"try.disks": failed("write to /srv", "No space")}),
     Case("default", "use.logs", "no new container starts", {"meant.logs": "fluentd: refused"}),
