@@ -38,7 +38,7 @@ def spare_engine(verdict: Verdict, options: Verdict, facts: Facts) -> Verdict:
 
     `options` is the verdict of ENGINE_OPTIONS, whatever was asked for.
     """
-    if not _is_engine_up(facts):
+    if not facts.is_active(paths.ENGINE_UNIT):
         return verdict
     would_start = True
     for result in options.results:
@@ -52,11 +52,6 @@ def spare_engine(verdict: Verdict, options: Verdict, facts: Facts) -> Verdict:
         else:
             results.append(result)
     return replace(verdict, results=tuple(results))
-
-
-def _is_engine_up(facts: Facts) -> bool:
-    engine = facts.maybe("units").get(paths.ENGINE_UNIT) or {}
-    return bool(engine.get("ActiveState") == "active")
 
 
 def _containers_lost(facts: Facts) -> list[str]:

@@ -114,6 +114,10 @@ class Facts(Mapping[str, Any]):
         value: JsonObject = self.sources.get(name) or {}
         return value
 
+    def is_active(self, unit: str) -> bool:
+        """Whether a unit is known to run."""
+        return bool(self.maybe("units").get(unit, {}).get("ActiveState") == "active")
+
     @overload
     def newer(self, source: Fact[Value], default: Value) -> Value: ...
 

@@ -10,7 +10,7 @@ import textwrap
 from collections.abc import Iterator
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.run import STATUS, UNITS
+from nodeagent.diagnose.facts.run import STATUS
 from nodeagent.diagnose.facts.steps import STEPS, StepRow
 from nodeagent.diagnose.facts.units import AGENT
 from nodeagent.diagnose.findings import LAYERS, Facts, Finding, Patterns, note
@@ -180,6 +180,4 @@ def due_sentence(facts: Facts) -> str:
 
 
 def _is_at_work(facts: Facts) -> bool:
-    units = facts.known(UNITS) or {}
-    agent = units.get(paths.AGENT_UNIT, {})
-    return agent.get("ActiveState") == "active" and not is_paused(facts)
+    return facts.is_active(paths.AGENT_UNIT) and not is_paused(facts)

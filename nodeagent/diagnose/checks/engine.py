@@ -195,14 +195,9 @@ def _containerd(facts: Facts) -> Iterator[Finding]:
 
     The Engine then starts no containers, and waits for the socket at its next start.
     """
-    units = facts.maybe("units")
-    service = units.get(CONTAINERD) or {}
     unit = facts[ENGINE_SERVICE]
     socket = unit["containerd"]
-    if not socket or service.get("LoadState") != "loaded":
-        return
-    is_active = service.get("ActiveState") == "active"
-    if is_active and not unit["has_containerd"]:
+    if socket and facts.is_active(CONTAINERD) and not unit["has_containerd"]:
         path = shlex.quote(socket)
         yield Finding(
             cause=f"{socket} is gone, although {CONTAINERD} runs",

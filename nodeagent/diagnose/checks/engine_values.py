@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodeagent.diagnose.checks.engine_questions import config, refusal, shown, version_number
-from nodeagent.diagnose.facts.network import CARDS
+from nodeagent.diagnose.facts.network import CARDS, addresses_of
 from nodeagent.diagnose.findings import Facts
 from nodeagent.spec import engine_limits
 from nodeagent.spec.engine_keys import CHOICES, FLAT_OPTIONS
@@ -100,10 +100,7 @@ def _hosts(facts: Facts, options: Options) -> Iterator[str]:
     hosts = options.get("hosts")
     if not isinstance(hosts, list):
         return
-    own_addresses = []
-    cards = facts.known(CARDS)
-    for card in cards["cards"].values() if cards else ():
-        own_addresses += [address.partition("/")[0] for address in card["addresses"]]
+    own_addresses = addresses_of(facts.known(CARDS))
     for host in hosts:
         scheme, _, place = str(host).rpartition("://")
         address, _, _ = place.rpartition(":")

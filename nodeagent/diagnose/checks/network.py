@@ -10,7 +10,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from nodeagent import paths
@@ -31,6 +31,7 @@ from nodeagent.diagnose.facts.network import (
     Firewall,
     Listener,
     Route,
+    addresses_of,
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
 from nodeagent.spec.engine_options import DRIVER_MTU
@@ -431,7 +432,7 @@ def _free(listener: Listener, programs: Programs) -> str:
 
 def _exposed(facts: Facts) -> Iterator[Finding]:
     """What gives the whole cluster away to whoever reaches it: Consul's HTTP, a plain Engine."""
-    public_addresses = _public_addresses(facts)
+    public_addresses = [each for each in addresses_of(facts[CARDS]) if IPv4Address(each).is_global]
     for listener in facts[LISTENERS]:
         port = listener["port"]
         address = listener["address"]
@@ -455,17 +456,6 @@ def _exposed(facts: Facts) -> Iterator[Finding]:
             fix=(f"iptables -I INPUT ! -i lo {closed}-p tcp --dport {port} -j DROP",),
         )
         return
-
-
-def _public_addresses(facts: Facts) -> list[str]:
-    """Return this machine's addresses that the whole Internet reaches."""
-    public_addresses = []
-    for card in facts[CARDS]["cards"].values():
-        for address in card["addresses"]:
-            ip = IPv4Interface(address).ip
-            if ip.is_global:
-                public_addresses.append(str(ip))
-    return public_addresses
 
 
 def _ports_in(facts: Facts) -> list[Port]:

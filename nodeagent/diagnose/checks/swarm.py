@@ -19,6 +19,7 @@ from functools import partial
 from nodeagent import paths
 from nodeagent.diagnose.checks.consul_evidence import RECOVER
 from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay, narrow_card
+from nodeagent.diagnose.facts.network import CARDS, addresses_of
 from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
     SWARM_CONTAINERS,
@@ -113,11 +114,7 @@ def _expired(facts: Facts, days: float) -> Finding:
 def _address(facts: Facts) -> Iterator[Finding]:
     files = facts[SWARM_FILES]
     address = files.get("address")
-    own_addresses = set()
-    for card in facts["net.cards"]["cards"].values():
-        for address_and_prefix in card["addresses"]:
-            own_address = address_and_prefix.partition("/")[0]
-            own_addresses.add(own_address)
+    own_addresses = set(addresses_of(facts[CARDS]))
     if not _is_native(facts) or not address or not own_addresses:
         return
     if address not in own_addresses:

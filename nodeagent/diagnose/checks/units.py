@@ -227,7 +227,7 @@ def _docker(facts: Facts) -> Iterator[Finding]:
     unit = paths.ENGINE_UNIT
     socket_unit = paths.ENGINE_SOCKET_UNIT
     is_socket_masked = facts[UNITS].get(socket_unit, {}).get("LoadState") == "masked"
-    is_up = facts[UNITS].get(unit, {}).get("ActiveState") == "active"
+    is_up = facts.is_active(unit)
     if not is_up and facts.maybe("engine.socket").get("state") == "directory":
         yield replace(directory_for_socket(facts), explains=ENGINE, lasts=True)
         return

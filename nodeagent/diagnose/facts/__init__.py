@@ -11,6 +11,7 @@ because systemd would start the unit: ask `Context.is_active` first.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import queue
 import threading
@@ -119,6 +120,13 @@ class Context:
     def text(self, path: object) -> str:
         """Return what a file holds; "" if it is not there."""
         return self.probes.read(str(path)) or ""
+
+    def certificates(self, path: object) -> list[JsonObject]:
+        """Return those in a file; none where it cannot be read, which a step or a check says."""
+        with contextlib.suppress(HostError):
+            pem = self.text(path)
+            return self.probes.certificates(pem) if pem else []
+        return []
 
     def has(self, path: object) -> bool:
         """Whether there is a file or directory at this path."""

@@ -7,7 +7,6 @@ while it is down, comes from `engine_config`.
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import ipaddress
 import re
@@ -19,6 +18,7 @@ from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_object, twice
 from nodeagent.diagnose.facts.engine_config import data_root, decoded, options_in
 from nodeagent.errors import HostError
+from nodeagent.machine import stored_containers
 from nodeagent.machine.containers import FILE as CONTAINER_FILE
 from nodeagent.machine.engine_program import CONSUL_TOKEN
 from nodeagent.machine.model import JsonObject, options_shown
@@ -42,7 +42,7 @@ STARTING = ("Starting docker.service", "Starting Docker ")  # systemd's words
 TOKEN = CONSUL_TOKEN  # others ask for it here
 
 
-def _ask(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+def ask_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     """Return the body of the Engine's answer; raises HostError for any status but 200."""
     answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
     if answer.status != 200:
@@ -57,7 +57,7 @@ def networks_of(context: Context, driver: str, timeout_s: float) -> list[JsonObj
         return None
     path = f"/networks?filters=%7B%22driver%22:%5B%22{driver}%22%5D%7D"
     try:
-        networks = _ask(context, path, timeout_s)
+        networks = ask_engine(context, path, timeout_s)
     except HostError:  # a manager without a leader does not answer
         return None
     return networks if isinstance(networks, list) else []
@@ -118,8 +118,8 @@ class Info(TypedDict, total=False):
 def _info(context: Context) -> Info:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
-    info = _object(_ask(context, "/info"))
-    version = _object(_ask(context, "/version"))
+    info = _object(ask_engine(context, "/info"))
+    version = _object(ask_engine(context, "/version"))
     firewall = _object(info.get("FirewallBackend"))
     warnings = info.get("Warnings") or []
     return {
@@ -202,7 +202,7 @@ def _loops(context: Context) -> list[Ending]:
     """Return containers that may end as soon as they are started, with how often and why."""
     if not context.is_active(paths.ENGINE_UNIT):
         return []
-    containers = _ask(context, "/containers/json?all=1")
+    containers = ask_engine(context, "/containers/json?all=1")
     if not isinstance(containers, list):
         return []
     suspects = []
@@ -215,7 +215,7 @@ def _loops(context: Context) -> list[Ending]:
 
 
 def _how_it_ended(context: Context, id_: str) -> Ending:
-    container = _object(_ask(context, f"/containers/{id_}/json"))
+    container = _object(ask_engine(context, f"/containers/{id_}/json"))
     state = _object(container.get("State"))
     name = str(container.get("Name", id_))
     return {
@@ -236,17 +236,11 @@ def _unrestarted(context: Context) -> list[str]:
     if not context.is_active(paths.ENGINE_UNIT):
         return []
     names = []
-    for path in context.probes.glob(f"{data_root(context)}/containers/*/{CONTAINER_FILE}"):
-        container = as_object(context.text(path))
-        settings = as_object(context.text(path.replace(CONTAINER_FILE, "hostconfig.json")))
-        state = _object(container.get("State"))
-        labels = _object(_object(container.get("Config")).get("Labels"))
-        policy = _text(_object(settings.get("RestartPolicy")), "Name")
-        is_of_swarm = "com.docker.swarm.task.id" in labels
-        if is_of_swarm or settings.get("AutoRemove") or policy not in ("", "no"):
-            continue
-        if state.get("Running"):
-            names.append(_text(container, "Name").lstrip("/"))
+    for container in stored_containers.read_all(context.probes, data_root(context)):
+        is_taken_care_of = container["service"] or container["policy"] != "no"
+        is_up = container["state"] in ("running", "paused")
+        if is_up and not is_taken_care_of and not container["is_passing"]:
+            names.append(container["name"])
     return sorted(names)
 
 
@@ -263,7 +257,7 @@ def _ports(context: Context) -> dict[str, int]:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     published = set()
-    for container in _ask(context, "/containers/json"):
+    for container in ask_engine(context, "/containers/json"):
         for port in container["Ports"]:
             published.add(f"{port.get('PublicPort')}/{port['Type']}")
     pid = context.units[paths.ENGINE_UNIT]["MainPID"]
@@ -429,10 +423,7 @@ def _port(context: Context) -> Classic:
     pid = context.unit(paths.ENGINE_UNIT).get("MainPID", "0")
     variables = context.probes.read(f"/proc/{pid}/environ")
     is_token_in_use = variables is None or _token(variables.split("\0")) == token
-    pem = context.text(paths.ENGINE_CERTIFICATE)
-    certificate: JsonObject = {}
-    with contextlib.suppress(HostError, IndexError):  # the step says that it is damaged
-        certificate = context.probes.certificates(pem)[0] if pem else {}
+    certificate = next(iter(context.certificates(paths.ENGINE_CERTIFICATE)), {})
     return {"is_token_in_use": is_token_in_use, "certificate": certificate}
 
 

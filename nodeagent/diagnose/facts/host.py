@@ -281,25 +281,13 @@ def _clock(context: Context) -> TimeBounds:
     swarm_certificates = probes.glob(f"{engine_root}/{SWARM_CERTIFICATES}")
     certificates = []
     for path in (*CERTIFICATES, *swarm_certificates):
-        certificates += _valid_from(probes, path)
+        for certificate in context.certificates(path):
+            certificates.append(ValidFrom(path=path, not_before=certificate["not_before"]))
     return {
         "newest": list(max(written, default=())),
         "certificates": certificates,
         "their_lead_s": _lead_s(context),
     }
-
-
-def _valid_from(probes: Probes, path: str) -> list[ValidFrom]:
-    """Return from when each certificate in a file is valid; none of a file that cannot be read.
-
-    The checks of the daemon that needs it report what is wrong with the file.
-    """
-    try:
-        pem = probes.read(path)
-        certificates = probes.certificates(pem) if pem else []
-    except HostError:
-        return []
-    return [{"path": path, "not_before": entry["not_before"]} for entry in certificates]
 
 
 def _lead_s(context: Context) -> float | None:

@@ -83,6 +83,12 @@ def _cards(context: Context) -> Cards:
     return {"cards": cards, "address": address, "problem": problem}
 
 
+def addresses_of(cards: Cards | None) -> list[str]:
+    """Return the addresses of all interfaces, without the lengths of their networks."""
+    listed = [card["addresses"] for card in cards["cards"].values()] if cards else []
+    return [address.partition("/")[0] for address in itertools.chain(*listed)]
+
+
 def _own_address(context: Context) -> tuple[str, str]:
     """Return this node's cluster address and "", or "" and why it has none."""
     if context.spec is None:
@@ -97,7 +103,6 @@ def _own_address(context: Context) -> tuple[str, str]:
 class Route(TypedDict):
     card: str
     network: str
-    gateway: str
     metric: int
     is_refused: bool
 
@@ -117,13 +122,12 @@ def _routes(context: Context) -> Routes:
 def _route(line: str) -> Route:
     """Read a line of Iface, Destination, Gateway, Flags, RefCnt, Use, Metric, Mask and others."""
     columns = line.split()
-    card, network, gateway, flags = columns[:4]
+    card, network, _, flags = columns[:4]
     metric, mask = columns[6:8]
     prefix_length = int(mask, 16).bit_count()
     return {
         "card": card,
         "network": f"{_dotted(network)}/{prefix_length}",
-        "gateway": _dotted(gateway),
         "metric": int(metric),
         "is_refused": bool(int(flags, 16) & REJECTS),
     }

@@ -36,7 +36,6 @@ class SpecFacts(TypedDict, total=False):
     role: str
     servers: int
     join: list[str]
-    domain: str
     datacenter: str
     runtime: str  # of Consul
     mode: str  # of the Swarm
@@ -84,7 +83,6 @@ def _spec(context: Context) -> SpecFacts:
         "role": spec.role,
         "servers": spec.servers,
         "join": addresses_to_join,
-        "domain": spec.domain,
         "datacenter": spec.datacenter,
         "runtime": spec.consul.runtime,
         "mode": spec.swarm.mode,

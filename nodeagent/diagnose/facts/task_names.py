@@ -8,21 +8,22 @@ from __future__ import annotations
 
 import json
 import urllib.parse
-from typing import Any, TypedDict
+from functools import partial
+from typing import TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts.engine import ask_engine
 from nodeagent.diagnose.facts.overlay import SPACES
-from nodeagent.diagnose.facts.swarm import ENGINE, SWARM_NODES
-from nodeagent.errors import HostError
+from nodeagent.diagnose.facts.swarm import SWARM_NODES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.overlay_rows import parse_endpoints
 from nodeagent.machine.stored_containers import time_of
 from nodeagent.machine.versions import numbers
 
-ASK_S = 3.0
 KNOWN_AFTER_S = 60.0  # a new task's name is on its way; Engines compare what they know each 30 s
 _MEANT_TO_RUN = urllib.parse.quote(json.dumps({"desired-state": ["running"]}))
+_ask = partial(ask_engine, timeout_s=3.0)
 
 
 class UnknownTask(TypedDict):
@@ -80,13 +81,6 @@ def _not_listed(context: Context, tasks: list[JsonObject]) -> list[tuple[JsonObj
 def _known_addresses(context: Context, network_id: str) -> set[str]:
     """Return none where this node has left the network: else it has a load balancer at least."""
     return set(parse_endpoints(_ask(context, f"/networks/{network_id}?verbose=true")).nodes)
-
-
-def _ask(context: Context, path: str) -> Any:
-    answer = context.probes.get(f"{ENGINE}{path}", None, ASK_S)
-    if answer.status != 200:
-        raise HostError("ask the Docker Engine for", path, f"status {answer.status}")
-    return answer.body
 
 
 UNKNOWN_TASKS = Source("swarm.names", _unknown_tasks, is_slow=True)

@@ -15,6 +15,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dockerd
 from nodeagent.machine.probes import Answer, Stat
 from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.test_facts_trials import stored
 
 SHOWN = """\
 Id=docker.service
@@ -374,20 +375,17 @@ def test_a_directory_in_place_of_a_socket() -> None:
 
 def test_containers_that_nobody_starts_again() -> None:
     probes = FakeProbes()
-    for name, policy, removed, labels, is_running in (
-        ("db", "no", False, {}, True),
-        ("made-by-an-api", "", False, None, True),
-        ("web", "always", False, {}, True),
-        ("gone-when-it-ends", "no", True, {}, True),
-        ("task", "no", False, {"com.docker.swarm.task.id": "x"}, True),
-        ("ended", "no", False, {}, False),
+    for name, policy, removed, service, is_running in (
+        ("db", "no", False, "", True),
+        ("made-by-an-api", "", False, "", True),
+        ("web", "always", False, "", True),
+        ("gone-when-it-ends", "no", True, "", True),
+        ("task", "no", False, "shop", True),
+        ("ended", "no", False, "", False),
     ):
-        place = f"/var/lib/docker/containers/{name}"
-        state = {"Running": is_running}
-        file = {"Name": f"/{name}", "State": state, "Config": {"Labels": labels}}
-        settings = {"RestartPolicy": {"Name": policy}, "AutoRemove": removed}
-        probes.files[f"{place}/config.v2.json"] = json.dumps(file)
-        probes.files[f"{place}/hostconfig.json"] = json.dumps(settings)
+        stored(probes, name, service, policy, Running=is_running)
+        settings = f"/var/lib/docker/containers/{name}/hostconfig.json"
+        probes.files[settings] = probes.files[settings].replace("false", json.dumps(removed))
     probes.files["/var/lib/docker/containers/torn/config.v2.json"] = '{"Name": "/to'
     assert read("engine.unrestarted", probes) == ["db", "made-by-an-api"]
     stopped = FakeProbes(files=probes.files)

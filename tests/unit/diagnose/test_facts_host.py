@@ -220,10 +220,10 @@ def test_routes_are_the_kernels_words_in_dotted_form() -> None:
     )
     found = read("net.routes", probes)
     assert found["overlays"] == {}
-    assert [(each["card"], each["network"], each["gateway"]) for each in found["routes"]] == [
-        ("host0", "0.0.0.0/0", "10.10.0.1"),
-        ("host0", "10.10.0.0/16", "0.0.0.0"),
-        ("*", "10.10.6.12/32", "0.0.0.0"),
+    assert [(each["card"], each["network"]) for each in found["routes"]] == [
+        ("host0", "0.0.0.0/0"),
+        ("host0", "10.10.0.0/16"),
+        ("*", "10.10.6.12/32"),
     ]
     assert [each["is_refused"] for each in found["routes"]] == [False, False, True]
 

@@ -96,7 +96,9 @@ def test_why_a_task_is_missing(tasks: list[dict[str, Any]], error: str) -> None:
     assert f"{'new: ' if is_new else ''}{words}" == error
 
 
-def stored(probes: FakeProbes, name: str, service: str = "", **state: Any) -> None:
+def stored(
+    probes: FakeProbes, name: str, service: str = "", policy: str = "", **state: Any
+) -> None:
     """Give the Engine the files of a container in its default network, which runs as process 7."""
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - state.pop("age_s", 999)))
     usual = {"Running": True, "Pid": 7, "ExitCode": 0, "Error": "", "OOMKilled": False}
@@ -106,7 +108,11 @@ def stored(probes: FakeProbes, name: str, service: str = "", **state: Any) -> No
         "Config": {"Image": "box", "Labels": {"com.docker.swarm.service.name": service}},
         "NetworkSettings": {"Networks": {"bridge": {}}},
     }
-    settings = {"AutoRemove": False, "RestartPolicy": {"Name": ""}, "LogConfig": {"Type": "local"}}
+    settings = {
+        "AutoRemove": False,
+        "RestartPolicy": {"Name": policy},
+        "LogConfig": {"Type": "local"},
+    }
     place = f"/var/lib/docker/containers/{name}"
     probes.files[f"{place}/config.v2.json"] = json.dumps(file)
     probes.files[f"{place}/hostconfig.json"] = json.dumps(settings)

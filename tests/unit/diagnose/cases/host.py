@@ -94,7 +94,7 @@ def asked(address: str, *, is_on_wire: bool = True, **answers: Any) -> Change:
 
 
 def route(card: str, network: str, **values: Any) -> dict[str, Any]:
-    row = {"card": card, "network": network, "gateway": "0.0.0.0", "metric": 0}
+    row = {"card": card, "network": network, "metric": 0}
     return {**row, "is_refused": False, **values}
 
 
