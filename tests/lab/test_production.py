@@ -34,7 +34,7 @@ EXAMPLE = cluster.PROJECT / "examples/production"
 PUBLIC = {f"server{number}": f"192.0.2.{10 + number}" for number in (1, 2, 3)}
 DOMAIN = "www.example.com"
 ACME_PORT, ROOTS_PORT, AWAY_PORT, ALERTS_PORT = 14000, 15000, 8081, 8082
-PATIENCE_S = 300
+PATIENCE_S = 420  # an order that fails is made again by Caddy after 1, 3 and 5 minutes
 #: It keeps what is posted to it in the file that is its argument, a line for each request.
 WEBHOOK = f"""
 import http.server, sys
