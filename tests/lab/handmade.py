@@ -14,7 +14,7 @@ from tests.lab import cluster, images
 from tests.lab.account import let_in, make_laptop
 from tests.lab.host import LabError, wait_until
 from tests.lab.lab import Lab, Machine
-from tests.lab.test_quick_start import Laptop
+from tests.lab.laptop import Laptop
 
 OWNERS_OPTIONS = '{\n    "max-concurrent-downloads": 7\n}\n'
 

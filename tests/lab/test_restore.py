@@ -24,8 +24,8 @@ from tests.lab import backups, cluster, pages
 from tests.lab.account import let_in, make_laptop
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
+from tests.lab.laptop import Laptop
 from tests.lab.test_classic_cluster import classic_file
-from tests.lab.test_quick_start import Laptop
 
 KEPT = cluster.PROJECT / "tests/data/backups"
 WITHIN_S = 120  # of the last boot's end
