@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent import __version__, paths
+from nodeagent import paths
 from nodeagent.errors import Exit
 from nodeagent.operations import userdata
 from tests.lab import cluster, images
@@ -182,13 +182,12 @@ def test_what_cannot_be_changed(worker: Machine, change: dict[str, str]) -> None
     assert cluster.consul_pid(worker) == consul
 
 
-def test_a_release_is_installed_by_the_three_lines(lab: Lab, worker: Machine) -> None:
+def test_a_release_is_installed_by_the_two_lines(lab: Lab, worker: Machine) -> None:
     """But not over what a newer one has stored."""
     release = cluster.release()
-    for file in (release, release.with_name(f"{release.name}.sha256")):
-        worker.sh(f"cd /root; curl -sSfO {lab.serve(file)}")
-    names = {f"nodeagent-{__version__}-x86_64.pyz": release.name}
-    lines = f"cd /root\n{printed('operations.md', 'sha256sum -c', names)}"
+    lab.serve(release)
+    lab.serve(release.with_name("install.sh"))
+    lines = f"release={lab.url}\n{printed('operations.md', 'install.sh')}"
     worker.sh(lines, timeout_s=320)
     identity = worker.read(str(paths.IDENTITY))
     worker.sh("systemctl stop nodeagent")

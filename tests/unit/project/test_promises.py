@@ -181,7 +181,7 @@ SHOWN_BY = {
             updates_of_two::with_updates_the_two_files_go""",
         "Upgrade": "newer_versions::engines_are_upgraded_and_no_request_is_lost",
         "nodeagent": """
-            pages::a_release_is_installed_by_the_three_lines
+            pages::a_release_is_installed_by_the_two_lines
             upgrade::a_cluster_takes_a_new_release_node_by_node
             upgrade::an_image_with_the_old_releases_state_boots_with_the_new_one
             upgrade::consul_leaves_the_system_engine_with_the_next_boot_and_can_go_back""",
