@@ -38,6 +38,7 @@ SECONDS: Mapping[str, int] = {
     "contract/test_engine.py": 60,
     "lab/test_engine_options.py": 800,
     "lab/test_false_alarms.py": 340,
+    "lab/test_first_application.py": 900,
     "lab/test_flavours.py": 200,
     "lab/test_group.py": 700,
     "lab/test_guard.py": 100,
@@ -89,7 +90,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_upgrade.py": 400,
 }
 #: These keep both processors busy, and have a part to themselves.
-ALONE = ("lab/test_ingress.py",)
+ALONE = ("lab/test_ingress.py", "lab/test_first_application.py")
 PART_S = 1500
 #: What stays together, on one of the two streams: more of a file is divided.
 MOST_S = PART_S * 0.6

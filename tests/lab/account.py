@@ -376,7 +376,7 @@ class Account:
         region = self.virtual.get(droplet["name"])
         # A region's public network has the same addresses, on a bridge of its own.
         bridge = PUBLIC_BRIDGE if region else BRIDGE
-        self.lab.run("ip", "route", "replace", public_address, "dev", bridge)
+        self.lab.run("ip", "route", "replace", public_address, "dev", bridge, "src", OWNER)
         if region:
             return region.droplet(
                 droplet["name"], address=private_address, user_data=user_data, keys=keys

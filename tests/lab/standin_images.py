@@ -137,11 +137,16 @@ STAND_INS = {
 }
 
 
-def archive(image: str, trusted: Path) -> Path:
+def archive(image: str, trusted: Path | None = None) -> Path:
     """The archive for `docker load` of the stand-in for NAME:TAG, which trusts this certificate."""
     name = image.partition(":")[0]
     stand_in = STAND_INS[name]
-    texts = {**stand_in.texts, "etc/ssl/certs/ca-certificates.crt": trusted.read_text("ascii")}
+    texts = dict(stand_in.texts)
+    kind = f"standin-{Path(name).name}"
+    if trusted is not None:
+        texts["etc/ssl/certs/ca-certificates.crt"] = trusted.read_text("ascii")
+    else:
+        kind += "-plain"  # the store keeps one of each kind
 
     def build(part: Path) -> None:
         with tempfile.TemporaryDirectory(dir=part.parent, prefix=".part-standin-") as scratch:
@@ -163,7 +168,7 @@ def archive(image: str, trusted: Path) -> Path:
             images.write_box_with(part, image, top, stand_in.config)
 
     recipe = [image, asdict(stand_in), texts]
-    return images.stored(f"standin-{Path(name).name}", recipe, build, ".tar")
+    return images.stored(kind, recipe, build, ".tar")
 
 
 def _packages() -> Path:

@@ -88,7 +88,7 @@ def test_commands_that_are_left_out_or_typed_twice(account: Account, laptop: Lap
     assert said.count(": first contact, trusted by its key ED25519 SHA256:") == len(NAMES)
     assert "first create a firewall that lets only the cluster's machines reach each other" in said
     for machine in account.machines.values():
-        assert not (machine.root / "etc/nodeagent").exists()
+        assert machine.run("test", "-e", "/etc/nodeagent", check=False).returncode == 1
     laptop.must(FIREWALL)
     assert "duplicate name" in laptop.type(FIREWALL)
     assert (len(account.firewalls), len(account.tags)) == (1, 1)
@@ -119,7 +119,7 @@ def test_an_image_by_packer_makes_nodes_that_fetch_nothing(
     data = {"cluster": "demo", "servers": 3, "address": "metadata:private", "consul": consul}
     (home / "cluster.yaml").write_text(json.dumps(data))
     commands = IMAGE if program else IMAGE.partition("\n")[2]  # 1.6 has the plugin in it
-    (home / "demo/cluster.yaml").write_text(json.dumps({"consul": {"image": consul["image"]}}))
+    (home / "demo/cluster.yaml").unlink()  # the image says where Consul is from
     said = laptop.must(f"{commands}\necho made $image\n")
     number = said.rpartition("made ")[2].split()[0]
     assert int(number) in account.snapshots
