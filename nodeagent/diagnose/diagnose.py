@@ -114,10 +114,11 @@ def look(context: Context, *, only: Iterable[str] = ()) -> Facts:
 
     def is_enough(facts: Facts) -> bool:
         verdict = diagnose(facts, only=only)
-        if verdict.outcome in ("fail", "converging"):
-            return True
-        lacks_changes = verdict.outcome == "warn" and facts.known(CHANGES) is None
-        return not verdict.count("unknown") and not lacks_changes
+        first = verdict.first
+        needs_changes = first is not None and (first.status == "warn" or first.check.layer == "use")
+        if needs_changes and verdict.outcome != "converging" and facts.known(CHANGES) is None:
+            return False  # without them it names no cause
+        return verdict.outcome in ("fail", "converging") or not verdict.count("unknown")
 
     facts = collect(SOURCES, context, is_enough)
     redactor = Redactor()

@@ -316,7 +316,8 @@ def furnish(pair: list[Machine]) -> None:
     server.sh("docker network create --driver overlay --attachable --subnet 10.0.7.0/24 shop")
     server.sh(create_service("catalog", 9000, "--mode global"))
     for role, machine in zip(ROLES, pair, strict=True):
-        server.sh(f"docker node update --label-add queue={role} {machine.name}")
+        label = f"docker node update --label-add queue={role} {machine.name}"
+        server.sh(f"{label} || {label} || {label}")  # the step `labels` may change it meanwhile
         server.sh(create_service(f"queue-{role}", 9100, f"--constraint node.labels.queue=={role}"))
     for role in ROLES:
         node(pair, role).wait_working(90)

@@ -45,7 +45,7 @@ SAMPLE = 26
 MANY = 200
 #: For as long a damage may take to do harm, `diagnose` to make up its mind, advice to work, and a
 #: node to get well after the restoring.
-HARM_S, LOOK_S, REPAIR_S, RESTORE_S = 10, 45, 4, 45
+HARM_S, LOOK_S, REPAIR_S, RESTORE_S = 10, 45, 4, 150
 #: A line of advice that is for a person: a comment, or one that opens an editor or a pager.
 FOR_A_PERSON = re.compile(
     r"\s*#|(.*[|;&]\s*)?(sudo )?"

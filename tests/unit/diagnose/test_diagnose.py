@@ -15,6 +15,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.checks import CHECKS, SOURCES, signatures
+from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import STEP_LAYERS
@@ -35,6 +36,7 @@ from tests.unit.diagnose.cases.consul import (
 from tests.unit.diagnose.cases.engine import DEAD, NO_RULES, fresh, options, plus
 from tests.unit.diagnose.cases.host import modules
 from tests.unit.diagnose.cases.units import STOPPED, S, step, stuck, unit
+from tests.unit.diagnose.probes import FakeProbes
 from tools import list_checks
 
 jsonschema: Any = importlib.import_module("jsonschema")  # it has no type stubs of its own
@@ -604,3 +606,21 @@ def test_a_consul_that_is_restarted_may_refuse_for_a_moment(age_s: float, outcom
     agent = {"http": "refused", "listener": {}, "unit_age_s": age_s}
     facts = facts_of(Case("", "", "", {"consul.agent": agent, "consul.led": {}}))
     assert diagnose.diagnose(facts).outcome == outcome
+
+
+@pytest.mark.parametrize(("check", "is_enough"), [("use.disks", False), ("host.packages", True)])
+def test_the_changes_are_waited_for_where_only_they_name_the_cause(
+    check: str, is_enough: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a busy machine they come later than the failure."""
+    facts = facts_of(next(case for case in ALL if case.check == check))
+    facts.sources.pop("changes", None)
+    answers = []
+
+    def collect(_sources: object, _context: object, decide: Any) -> Facts:
+        answers.append(decide(facts))
+        return facts
+
+    monkeypatch.setattr(diagnose, "collect", collect)
+    diagnose.look(Context(FakeProbes()))
+    assert answers == [is_enough]
