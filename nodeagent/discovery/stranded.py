@@ -31,15 +31,24 @@ class Row(NamedTuple):
     since: float  # when a manager first saw it, in s since 1970
 
 
-def parse(text: str) -> list[Row]:
+class Record(NamedTuple):
+    """What the managers have written."""
+
+    rows: list[Row]
+    names: dict[str, str]  # by id, of services that were rejected: a worker's log has only the id
+
+
+def parse(text: str) -> Record:
     """Read the record; anything else is an empty one, and is written anew."""
     try:
-        return [
-            Row(str(node), str(service), str(error), str(constraints), json_text.time_of(since))
-            for node, service, error, constraints, since in json_text.parse(text or "[]")
-        ]
-    except (ValueError, TypeError):
-        return []
+        rows, names = json_text.parse(text)
+        return Record([_row(*row) for row in rows], {id_: str(name) for id_, name in names.items()})
+    except (ValueError, TypeError, AttributeError):
+        return Record([], {})
+
+
+def _row(node: str, service: str, error: str, constraints: str, since: float) -> Row:
+    return Row(str(node), str(service), str(error), str(constraints), json_text.time_of(since))
 
 
 def settle(host: Host, keys: Keys) -> None:
@@ -48,7 +57,7 @@ def settle(host: Host, keys: Keys) -> None:
     A node that is drained or down is left out: that is why it has no tasks, and is said already.
     """
     entry = host.consul.get(keys.stranded).get(keys.stranded, ABSENT)
-    first_seen = {(row.node, row.service): row.since for row in parse(entry.value)}
+    first_seen = {(row.node, row.service): row.since for row in parse(entry.value).rows}
     lacking = host.engine.swarm_tasks_of_lacking()
     nodes = host.engine.swarm_nodes() if lacking else ()
     in_use = {
@@ -57,15 +66,17 @@ def settle(host: Host, keys: Keys) -> None:
         if (node.availability, node.state) == ("active", "ready")
     }
     rows = {}
+    names: dict[str, str] = {}
     for service, tasks in lacking.items():
+        names |= {task.service_id: service for task in tasks if task.state == "rejected"}
         for node_id, task in _stranded(tasks):
             if node_id in in_use:
                 place = (in_use[node_id], service)
                 constraints = " ".join(section(task.spec, "Placement").get("Constraints") or ())
                 since = first_seen.get(place, host.clock.now())
                 rows[place] = Row(*place, task.error[:LONGEST], constraints[:LONGEST], since)
-    text = json.dumps(sorted(rows.values())[:MOST_ROWS])
-    if text != (entry.value or "[]"):
+    text = json.dumps([sorted(rows.values())[:MOST_ROWS], dict(sorted(names.items())[:MOST_ROWS])])
+    if text != (entry.value or "[[], {}]"):
         host.consul.transact(Op("cas", keys.stranded, text, index=entry.index))
 
 

@@ -276,6 +276,20 @@ def test_a_worker_says_that_its_service_finds_no_node(pair: list[Machine]) -> No
     be_well(worker, 90)
 
 
+def test_a_worker_names_a_service_whose_tasks_it_rejects(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    update = "docker service update --detach --no-resolve-image --restart-delay 1s pinned --image"
+    server.sh(f"{update} lab.invalid/gone:2")
+    try:
+        listed = "docker ps -aq --filter name=pinned | xargs -r docker rm"
+        wait_until(lambda: not worker.sh(f"{listed} 2>&1", check=False), 60, "no container of it")
+        finding_with(worker, "use.tasks", "service pinned does not run", "lab.invalid/gone:2")
+    finally:
+        server.sh(f"{update} {BOX_IMAGE}")
+    be_well(worker, 90)
+
+
 def test_a_hook_is_tried_apart_and_is_not_blamed_for_that(pair: list[Machine]) -> None:
     worker = pair[1]
     remember(worker)

@@ -181,7 +181,9 @@ def _why_missing(tasks: list[JsonObject], desired: int, now: float) -> tuple[str
 
 def _lacks_here(context: Context) -> list[Lack]:
     """Return one for each service; what the managers have written of it says most."""
-    lacks = (*_just_ended(context), *_failures_here(context), *_stranded(context))
+    key = Keys(context.spec.key_prefix).stranded if context.spec else ""
+    rows, names = stranded.parse(read_key(context, key) if key else "")
+    lacks = (*_just_ended(context), *_failures_here(context, names), *_stranded(context, rows))
     return list({lack["service"]: lack for lack in lacks}.values())
 
 
@@ -198,7 +200,7 @@ def _just_ended(context: Context) -> list[Lack]:
     return lacks
 
 
-def _failures_here(context: Context) -> list[Lack]:
+def _failures_here(context: Context, known_names: dict[str, str]) -> list[Lack]:
     """Return the services whose tasks fail here, as the Engine has logged it."""
     since = ("--since", f"-{FAILED_WITHIN_S:.0f}s")
     errors: dict[str, list[tuple[float, str]]] = {}
@@ -206,7 +208,7 @@ def _failures_here(context: Context) -> list[Lack]:
         for at, error, service_id in _TASK_ERROR.findall(line):
             errors.setdefault(service_id, []).append((time_of(at), error.replace('\\"', '"')))
     now = context.probes.clock()["now"]
-    names = {each["service_id"]: each["service"] for each in context.once(containers)}
+    names = known_names | {each["service_id"]: each["service"] for each in context.once(containers)}
     running = {
         each["service_id"] for each in context.once(containers) if each["state"] == "running"
     }
@@ -219,11 +221,8 @@ def _failures_here(context: Context) -> list[Lack]:
     return lacks
 
 
-def _stranded(context: Context) -> list[Lack]:
+def _stranded(context: Context, rows: list[stranded.Row]) -> list[Lack]:
     """Return the services that have left this node, and that the managers find nowhere else."""
-    if context.spec is None:
-        return []
-    rows = stranded.parse(read_key(context, Keys(context.spec.key_prefix).stranded))
     own_name = short_name(context.probes.hostname())
     new_since = context.probes.clock()["now"] - PLACED_S
     return [

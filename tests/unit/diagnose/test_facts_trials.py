@@ -163,11 +163,24 @@ def test_what_a_worker_knows_of_a_task_that_has_left_it(
 ) -> None:
     probes = machine(commands={("journalctl",): ""})
     stored(probes, "db.1", "db", Running=False, ExitCode=143, age_s=age_s)
-    record = json.dumps([[noted_on, "db", "no suitable node", "node.labels.db==1", NOW - age_s]])
+    row = [noted_on, "db", "no suitable node", "node.labels.db==1", NOW - age_s]
+    record = json.dumps([[row], {}])
     monkeypatch.setattr(meant, "read_key", lambda *_: record)
     context = Context(probes)
     context.__dict__["spec"] = make_spec()
     assert [(lack["error"], lack["is_new"]) for lack in meant.LACKS.read(context)] == lacks
+
+
+def test_a_worker_has_the_name_of_a_rejected_service_from_the_managers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its last container here is removed after five tasks that had none."""
+    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - 1))
+    line = f'time="{at}" msg="fatal task error" error="No such image" module=a service.id=x4k1\n'
+    monkeypatch.setattr(meant, "read_key", lambda *_: json.dumps([[], {"x4k1": "db"}]))
+    context = Context(machine(commands={("journalctl",): line * 2}))
+    context.__dict__["spec"] = make_spec()
+    assert [lack["service"] for lack in meant.LACKS.read(context)] == ["db"]
 
 
 @pytest.mark.parametrize("is_enough", [True, False])

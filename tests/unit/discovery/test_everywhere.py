@@ -243,7 +243,7 @@ def test_a_service_that_a_node_has_lost_is_noted_until_it_runs(
     def rows() -> list[stranded.Row]:
         publisher(server).look()
         entry = server.host.consul.get(KEYS.stranded).get(KEYS.stranded)
-        return stranded.parse(entry.value if entry else "")
+        return stranded.parse(entry.value if entry else "").rows
 
     expected = [(name, "db", error, "", server.host.clock.now())] if error else []
     assert rows() == expected
