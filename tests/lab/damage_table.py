@@ -9,23 +9,22 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 PAGE = Path(__file__).parents[2] / "docs" / "diagnose-faults.md"
 HEAD = """# Faults that diagnose was tried on
 
-A program damaged one thing of a healthy node at a time, in a cluster of a server and a worker. It
-takes what nodeagent itself relies on: files, units, ports, addresses, packages, the spec's values
-and the cluster's objects. Every other time the agent was paused. Then `diagnose` was asked, and its
-advice followed to the letter.
+A program damaged one thing that nodeagent relies on, on a healthy server or worker: a file was
+emptied, a unit masked, a port taken. Every other time the agent was paused. Then `diagnose` was
+asked, and its advice followed to the letter.
 
 - **Named**: the first finding says what was touched.
 - **Mended**: the agent had put it right before anybody could ask.
 - **Neither**: it was silent, or said something else.
 
-| what was done | how often | named | mended | neither |
+| what was damaged | how often | named | mended | neither |
 | --- | ---: | ---: | ---: | ---: |
 """
 TAIL = """
@@ -96,4 +95,5 @@ if __name__ == "__main__":
     ending = LOST.format(damages=", ".join(lost)) if lost else WHOLE
     repaired = sum(outcome.is_repaired for outcome in outcomes)
     tail = TAIL.format(repaired=repaired, ending=ending)
-    PAGE.write_text(HEAD + table(outcomes) + tail, "utf-8")
+    by_thing = [replace(outcome, kind=outcome.kind.split()[0]) for outcome in outcomes]
+    PAGE.write_text(HEAD + table(by_thing) + tail, "utf-8")
