@@ -16,7 +16,7 @@ import yaml
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-from nodeagent import cli
+from nodeagent import cli, steps
 from nodeagent.spec import spec
 from tests.lab import pages
 from tools import reference
@@ -27,7 +27,7 @@ PAGES = {
     for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/**/*.md"))
 }
 MARKDOWN = MarkdownIt().enable("table")
-MOST_WORDS = 23_500  # in all of docs/**/*.md
+MOST_WORDS = 23_000  # in all of docs/**/*.md
 BASE = {"cluster": "demo", "servers": 3, "address": "eth1", "join": ["10.10.0.11"]}
 
 
@@ -109,6 +109,11 @@ def test_the_first_application_has_the_same_ten_lines_on_both_pages() -> None:
     [stack] = {text for _, text in STACKS}
     assert [page for page, _ in STACKS] == ["README.md", "docs/quick-start.md"]
     assert len(stack.splitlines()[1:]) == 10
+
+
+def test_the_readmes_picture_shows_all_steps_of_today() -> None:
+    shown = re.findall(r"ok</tspan>  (\w+)", (PROJECT / "docs/demo.svg").read_text("utf-8"))
+    assert {step.name for step in steps.STEPS} <= set(shown), "run `make demo pictures`"
 
 
 @pytest.mark.parametrize(
