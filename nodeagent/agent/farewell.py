@@ -48,7 +48,6 @@ class Farewell:
     # Returns what the provider has announced: "" for nothing, None where no such provider is.
     ask_provider: Callable[[], str | None]
     _spec: Spec | None = None
-    _is_set_up: bool = False
     _notice: str = ""  # that the servers were told of
     _is_wanted: threading.Event = field(default_factory=threading.Event)
 
@@ -59,14 +58,11 @@ class Farewell:
             self._is_wanted.set()
         else:
             self._is_wanted.clear()
-        if self._is_set_up:
-            return
         try:
             if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
                 return
             if not self.host.systemd.unit(AT_SHUTDOWN.unit).is_active:
                 AT_SHUTDOWN.apply(self.host)
-            self._is_set_up = True
         except HostError as error:  # there is a next round
             log.debug("%s", error)
 

@@ -458,6 +458,7 @@ _UNITS = (
     paths.CONSUL_UNIT,
     paths.DNS_UNIT,
     paths.GUARD_UNIT,
+    paths.FAREWELL_UNIT,
     "systemd-resolved.service",
 )
 

@@ -14,10 +14,11 @@ from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.diagnose.checks import signatures
+from nodeagent.diagnose.checks.consul_evidence import reason_of_end
 from nodeagent.diagnose.checks.engine_questions import directory_for_socket
 from nodeagent.diagnose.facts import since_boot_s
 from nodeagent.diagnose.facts.consul import CONSUL_FILES
-from nodeagent.diagnose.facts.run import CLOCK, SPEC, UNITS
+from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS, UNITS
 from nodeagent.diagnose.facts.units import AGENT, PROCESS_STATES, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
 from nodeagent.diagnose.steps import MAX_CAUSE, wake_agent
@@ -197,7 +198,9 @@ def _consul(facts: Facts) -> Iterator[Finding]:
     if facts[SPEC].get("runtime") == "container":
         return
     properties = facts[UNITS].get(paths.CONSUL_UNIT, {})
-    if properties.get("ActiveState") == "activating":
+    state = properties.get("ActiveState")
+    is_between_ends = state == "active" and properties.get("NRestarts", "0") != "0"
+    if state == "activating" or (is_between_ends and reason_of_end(facts)):
         return
     if properties.get("ConditionResult") == "no":  # a file that it needs is missing
         if not facts[CONSUL_FILES]["config"]["problem"]:  # else consul.config names that
@@ -248,7 +251,7 @@ def _containerd(facts: Facts) -> Iterator[Finding]:
 
 
 def _agent(facts: Facts) -> Iterator[Finding]:
-    """It must run now, and be enabled: else the next boot leaves the node without one."""
+    """It must run now, at the next boot, and when the machine goes down."""
     unit = paths.AGENT_UNIT
     yield from _unit(facts, unit, "the agent", ("ag.*",))
     properties = facts[UNITS].get(unit, {})
@@ -258,6 +261,15 @@ def _agent(facts: Facts) -> Iterator[Finding]:
             cause="the agent is not enabled: nothing starts it at the next boot",
             evidence=(f"systemctl is-enabled {unit}: disabled",),
             fix=(f"systemctl enable {unit}",),
+        )
+    farewell = facts[UNITS].get(paths.FAREWELL_UNIT, {}).get("ActiveState")
+    has_made_a_round = (facts.known(STATUS) or {}).get("state") in ("ready", "paused")
+    is_due = facts.is_active(unit) and has_made_a_round and facts.known(MODE) == "native"
+    if is_due and farewell in ("inactive", "failed"):
+        yield warning(
+            cause=f"{paths.FAREWELL_UNIT} is not active: a shutdown would move no tasks first",
+            evidence=(f"journalctl -b -u {paths.FAREWELL_UNIT} says why",),
+            fix=(f"systemctl restart {unit}",),
         )
 
 

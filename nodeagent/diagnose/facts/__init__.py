@@ -46,6 +46,7 @@ UNITS = (
     paths.IDENTITY_UNIT,
     paths.DNS_UNIT,
     paths.GUARD_UNIT,
+    paths.FAREWELL_UNIT,
     paths.CONSUL_UNIT,
     paths.SYSTEM_ENGINE_UNIT,
     paths.ENGINE_UNIT,

@@ -395,7 +395,9 @@ def test_a_providers_notice_drains_the_node_until_it_is_taken_back() -> None:
     notices = iter(["", "terminate", "terminate", ""])
     farewell = Farewell(shop["worker21"].host, notices.__next__)
     farewell.follow(shop["worker21"].spec)
-    assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed[-1]
+    assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
+    farewell.follow(shop["worker21"].spec)  # the unit is not there: somebody has stopped it
+    assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
     availabilities = []
     for _ in range(4):
         assert farewell.look()

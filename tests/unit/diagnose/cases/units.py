@@ -204,6 +204,12 @@ CASES = (
         "killed by its watchdog",
         {"units": unit(A, **{**FAILED, "Result": "watchdog"}), "units.logs": {A: []}},
     ),
+    Case(
+        "no-farewell",
+        "unit.agent",
+        "nodeagent-farewell.service is not active",
+        {"units": with_(**{paths.FAREWELL_UNIT: STOPPED})},
+    ),
     Case("disabled", "unit.agent", "is not enabled", {"units": unit(A, UnitFileState="disabled")}),
     Case(
         "failed",
