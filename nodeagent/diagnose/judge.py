@@ -61,7 +61,7 @@ def judge(
     for result in _run_all(needed_checks, facts):
         if result.check.id in chosen_ids or result.status in _FAILED:
             results.append(result)
-    results = _explained(results)
+    results = _explained([_counting_if_felt(result, results) for result in results])
     results = [_muted(result, muted_names) for result in results]
     results.sort(key=_place_in_blame)
     waits_for = progress.get("waits_for") or due_sentence(facts) or _passing(results)
@@ -147,6 +147,17 @@ def _converging_if_new(result: Result) -> Result:
     if result.finding is not None and result.finding.may_pass:
         return _converging(result)
     return result
+
+
+def _counting_if_felt(result: Result, results: Sequence[Result]) -> Result:
+    """What may pass is the cause all the same where something that follows from it has failed."""
+    finding = result.finding
+    if finding is None or result.status != "converging" or not finding.may_pass:
+        return result
+    cause = replace(result, status=finding.severity)
+    later = results[results.index(result) :]
+    is_felt = any(other.status == "fail" and _explains(cause, other) for other in later)
+    return cause if is_felt else result
 
 
 def _explained(results: list[Result]) -> list[Result]:

@@ -40,7 +40,7 @@ from nodeagent.diagnose.checks.consul_evidence import (
     restart_consul,
     severity_of_other_node,
 )
-from nodeagent.diagnose.facts.consul import CONSUL_FILES, CONSUL_STATUS, ConsulStatus
+from nodeagent.diagnose.facts.consul import CONSUL_FILES, CONSUL_LOG, CONSUL_STATUS, ConsulStatus
 from nodeagent.diagnose.facts.peers import CONSUL_INGRESS, CONSUL_LED
 from nodeagent.diagnose.facts.run import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import Process
@@ -63,6 +63,7 @@ _OF_CERTIFICATES = (
     r"^write \S+\.pem|^issue a certificate .*: (there is none|the one here)"
     r"|certificate in \S+ (expired|is not valid)"
 )
+_NO_SERVER = r"No cluster leader|No known Consul servers|rpc error getting client"
 _TLS = r"cert/key pair|\.pem|x509|tls: |CA File|CA Path|certificate|parse PEM"
 
 
@@ -383,8 +384,10 @@ def _acl(facts: Facts) -> Iterator[Finding]:
     if forgotten_workers:
         cause = forgotten_workers.partition("; ")[0]
         yield remark(cause, forgotten_workers, fix=f"on each of them: {ASK_AGAIN}")
-    # What it could not do with its former token, or without one, is over.
-    known_since = facts[CONSUL_FILES].get("keys_since", 0.0) + ADMITTED_S
+    # What it could not do with its former token, or while no server could tell of it, is over.
+    entries = (facts.known(CONSUL_LOG) or {}).get("entries", ())
+    unanswered = [entry["at"] for entry in entries if re.search(_NO_SERVER, entry["text"])]
+    known_since = max([facts[CONSUL_FILES].get("keys_since", 0.0), *unanswered]) + ADMITTED_S
     token_age_s = facts[CLOCK]["now"] - known_since
     pattern = "(Node|Service|Check|Coord).* blocked by ACLs"
     blocked = recent_messages(facts, pattern, min(token_age_s, RECENT_S))

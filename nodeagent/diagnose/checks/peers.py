@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.diagnose.checks.consul_evidence import (
@@ -390,6 +391,9 @@ def _lost_quorum(facts: Facts, own: OwnConsul) -> Finding:
     missing = [voter for voter in voters if voter not in answering]
     alive = len(voters) - len(missing)
     moved = _moved_servers(servers, raft)
+    # A server that has just started has met nobody yet, and the log tells of calls that are over.
+    gone = {member["address"] for member in _members(facts) if member["status"] != "alive"}
+    may_elect = len(set(voters) - gone) >= majority(len(voters))
     if moved:
         cause = f"quorum is lost because servers' addresses have changed: {_list(moved, 2)}"
     elif own["address"] not in peers:
@@ -407,7 +411,7 @@ def _lost_quorum(facts: Facts, own: OwnConsul) -> Finding:
         "start those that are missing: nothing else is needed if they have kept their disks",
         fix=_way_out(facts),
         confidence="proved" if missing or moved else "likely",
-        may_pass=not missing and not moved and is_electing(facts),
+        may_pass=may_elect and not moved and is_electing(facts),
     )
 
 
@@ -621,7 +625,9 @@ def _services(facts: Facts) -> Iterator[Finding]:
         else:
             reason = output
         cause = f"{name} of this node is critical in Consul: {reason}".rstrip(".")
-        yield remark(cause, output, fix="nodeagent status")
+        is_of_engine = f":{paths.SWARM_MANAGER_PORT}: " in output
+        is_starting = is_of_engine and not facts.is_active(paths.ENGINE_UNIT)  # or unit.docker says
+        yield replace(remark(cause, output, fix="nodeagent status"), may_pass=is_starting)
 
 
 def _is_answered_again(facts: Facts, output: str) -> bool:

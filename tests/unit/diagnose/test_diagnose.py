@@ -608,6 +608,45 @@ def test_a_consul_that_is_restarted_may_refuse_for_a_moment(age_s: float, outcom
     assert diagnose.diagnose(facts).outcome == outcome
 
 
+@pytest.mark.parametrize(("others", "outcome"), [((), "converging"), (("failed",) * 2, "fail")])
+def test_a_server_that_has_just_started_has_met_nobody_yet(
+    others: tuple[str, ...], outcome: str
+) -> None:
+    members = [member(number, status) for number, status in enumerate(("alive", *others), 1)]
+    changes = trio(1)
+    changes["consul.agent"] |= {"members": members, "unit_age_s": 0.3}
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
+    assert verdict.outcome == outcome
+
+
+@pytest.mark.parametrize(("ago_s", "outcome"), [(20, "ok"), (80, "warn")])
+def test_a_token_is_not_blamed_for_a_time_without_servers(ago_s: float, outcome: str) -> None:
+    changes = log("agent: Coordinate update blocked by ACLs: accessorID=")
+    gone = log('agent.client: RPC failed to server: error="No cluster leader"', ago_s=ago_s)
+    changes["consul.log"]["entries"][:0] = gone["consul.log"]["entries"]
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes, "server")), only=["consul.acl"])
+    assert verdict.outcome == outcome
+
+
+def test_what_may_pass_is_the_cause_of_a_failure_that_follows_from_it() -> None:
+    passing = Finding(cause="another's file", may_pass=True, explains=("b.*",))
+    file = Check("a.file", "consul", "", yields(passing))
+    down = Check("b.down", "consul", "", yields(Finding(cause="does not start")))
+    assert verdict_of(file).outcome == "converging"
+    assert diagnose.sentence(verdict_of(file, down)) == "BROKEN a.file: another's file"
+
+
+@pytest.mark.parametrize(("engine", "outcome"), [("activating", "converging"), ("active", "warn")])
+def test_consul_may_miss_the_port_of_an_engine_that_starts(engine: str, outcome: str) -> None:
+    refused = {"status": "critical", "output": "dial tcp 10.0.0.1:2377: connect: no answer"}
+    changes = {
+        "consul.led": alter(services={"nodeagent:swarm-manager": refused}),
+        "units": unit(paths.ENGINE_UNIT, ActiveState=engine),
+    }
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
+    assert verdict.outcome == outcome
+
+
 @pytest.mark.parametrize(("check", "is_enough"), [("use.disks", False), ("host.packages", True)])
 def test_the_changes_are_waited_for_where_only_they_name_the_cause(
     check: str, is_enough: bool, monkeypatch: pytest.MonkeyPatch
