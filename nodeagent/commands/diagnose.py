@@ -149,7 +149,7 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
             context = Context(
                 LocalProbes(), is_deep=arguments.deep, ask_steps=ask_steps, comparison=comparison
             )
-            facts = diagnose.look(context, only=arguments.only)
+            facts = diagnose.look(context, only=arguments.only, is_whole=bool(arguments.bundle))
         return facts, diagnose.diagnose(facts, only=arguments.only)
 
     while True:

@@ -105,11 +105,11 @@ class _Terminal:
         return [coloured_line, *other_lines]
 
 
-def look(context: Context, *, only: Iterable[str] = ()) -> Facts:
+def look(context: Context, *, only: Iterable[str] = (), is_whole: bool = False) -> Facts:
     """Collect all facts of this machine, scrubbed of whatever looks like a secret.
 
-    It takes up to 2 s where something is broken that `only` asks for. Else a trial that waits for
-    another machine is given up to 12 s.
+    It takes up to 2 s where something is broken that `only` asks for. Else, and if it `is_whole`
+    for somebody who cannot look again, a trial that waits for another machine is given up to 12 s.
     """
 
     def is_enough(facts: Facts) -> bool:
@@ -120,7 +120,7 @@ def look(context: Context, *, only: Iterable[str] = ()) -> Facts:
             return False  # without them it names no cause
         return verdict.outcome in ("fail", "converging") or not verdict.count("unknown")
 
-    facts = collect(SOURCES, context, is_enough)
+    facts = collect(SOURCES, context, lambda facts: not is_whole and is_enough(facts))
     redactor = Redactor()
     sources = redactor.value(facts.sources)
     unknown = redactor.value(facts.unknown)
