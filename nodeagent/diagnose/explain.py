@@ -184,13 +184,15 @@ def _marks(text: str) -> set[str]:
 
 
 def _names_it(change: Change, words: str) -> int:
-    """Return 1 if a finding names what was changed, or something on a disk that was; else 0."""
+    """Return 1 if a finding names what was changed, its directory, or what is on it; else 0."""
     name = change["name"]
     if name.startswith("/"):
         named = _PATH.findall(words)
         is_above = change["topic"] == "disks" and any(path.startswith(f"{name}/") for path in named)
+        is_inside = any(name.startswith(f"{path}/") for path in named if path.count("/") > 1)
         drop_in = re.search(r"/([^/]+\.service)\.d/", name)
-        return int(name in named or is_above or bool(drop_in and drop_in[1] in words))
+        is_of_unit = bool(drop_in and drop_in[1] in words)
+        return int(name in named or is_above or is_inside or is_of_unit)
     if change["subject"] not in _NAMED:
         return 0
     owner = re.escape(name.partition(": ")[0])

@@ -156,6 +156,12 @@ TROUBLES = (
         ("port 8080 of container web", "DOCKER-USER -i host0"),
     ),
     Trouble(
+        "a-routing-rule-that-only-others-meet",
+        "ip rule add iif host0 to 172.17.0.0/16 prohibit",
+        "use.ports",
+        ("port 8080 of container web", "iif host0", "prohibit"),
+    ),
+    Trouble(
         "a-disk-that-is-read-only",
         "mount -o remount,ro /srv/data",
         "use.disks",

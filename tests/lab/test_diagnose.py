@@ -99,9 +99,10 @@ def be_well(machine: Machine, timeout_s: float, *words: str) -> None:
     done = machine.run(
         "nodeagent", "diagnose", *wait, *words, check=False, timeout_s=timeout_s + 60
     )
-    verdict = json.loads(done.stdout)["verdict"]
-    if verdict["outcome"] != "ok":
-        raise LabError(f"{machine.name} is not well after {timeout_s:g} s: {verdict}")
+    said = json.loads(done.stdout)
+    if said["verdict"]["outcome"] != "ok":
+        why = f"{said['verdict']['sentence']} {said['unknown'] or ''}"
+        raise LabError(f"{machine.name} is not well after {timeout_s:g} s: {why}")
 
 
 @contextlib.contextmanager

@@ -89,7 +89,7 @@ def _lost_rules(facts: Facts, rules: Chains) -> str:
         return f"the Engine's iptables chains are gone ({names}): containers have no network"
     jumps = rules["jumps"]
     if not any(jump.startswith("filter FORWARD DOCKER") for jump in jumps):
-        return "FORWARD no longer jumps to any chain of the Engine's: its rules were flushed"
+        return "FORWARD no longer jumps to a DOCKER chain: the Engine's iptables rules were flushed"
     bridges = _bridge_addresses(facts)
     if bridges and "nat PREROUTING DOCKER" not in jumps:
         return "PREROUTING no longer jumps to DOCKER: published ports do not work"

@@ -55,8 +55,12 @@ def _disks(facts: Facts) -> Iterator[Finding]:
             yield Finding(cause=cause, evidence=(f"findmnt {place}: {words}", IF_MEANT))
         else:
             path = shlex.quote(name.partition(" as ")[0].split(" ")[-1])
+            is_of_user = " as user " in name
             yield Finding(
                 cause=f"cannot {name}: {words}",
+                evidence=(IF_MEANT,) if is_of_user else (),
+                severity="warn" if is_of_user else "fail",
+                marks="/etc/group" if name.startswith("use ") else "",
                 fix=(f"du -xh -d2 {path} | sort -h | tail",) if "No space" in words else (),
                 explains=("use.ports", "use.packages"),
             )

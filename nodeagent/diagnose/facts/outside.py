@@ -83,10 +83,28 @@ def rehearse(context: Context, own_address: str, due: Mapping[str, Way]) -> dict
         troubles = context.probes.rehearse(stage)
     except HostError:  # a rule needs more than rules, such as a set of ipset(8)
         return {}
-    return {
-        name: trouble and f"on a copy of the firewall, {_ends(stage, way)}: {trouble}"
-        for (name, way), trouble in zip(tried.items(), troubles, strict=True)
-    }
+    found = {}
+    for (name, way), trouble in zip(tried.items(), troubles, strict=True):
+        if trouble:
+            found[name] = f"on a copy of the firewall, {_ends(stage, way)}: {trouble}"
+        else:
+            found[name] = _routing_trouble(context, stage, way)
+    return found
+
+
+def _routing_trouble(context: Context, stage: Stage, way: Way) -> str:
+    """Ask the kernel where it would send a way's first packet: the copy has none of its routes."""
+    goal, source, comes_in, goes_out = stage.outsider, way.address, way.bridge, stage.card
+    if way.port:
+        goal, source, comes_in, goes_out = source, goal, goes_out, comes_in
+    question = ("ip", "route", "get", goal, "from", source, "iif", comes_in)
+    try:
+        route = " ".join(context.probes.run(*question).split())
+    except HostError as error:
+        route = error.cause
+        if "RTNETLINK" not in route:  # it is not the kernel's answer
+            return ""
+    return "" if f" dev {goes_out} " in route else f"{' '.join(question)}: {route}"
 
 
 def _ends(stage: Stage, way: Way) -> str:

@@ -41,6 +41,7 @@ NOBODY = 65534
 DIRECTORIES = ("/", "/tmp", "/var", "/var/log", str(paths.STATE))
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
 _FSTAB_PLACE = re.compile(r"(?m)^\s*[^#\s]\S*\s+(/\S*)\s(?!.*noauto)")
+_USER = re.compile(r"(?m)^([^:]+):[^:]*:(\d+):(\d+):")  # passwd(5)
 IN_CONTAINER = "in "  # begins the name of a trial of names that is made as a container
 MOST_NETWORKS = 3  # in each of which one container looks up a name
 # $1 is a container's resolv.conf, $2 its process, $3 the name.
@@ -262,10 +263,24 @@ def _places_of_engine(context: Context, data_root: str) -> dict[str, Place]:
         for unit in filter(context.is_active, (paths.ENGINE_UNIT, CONTAINERD)):
             root = f"/proc/{context.unit(unit)['MainPID']}/root"
             places[f"write to {data_root} as {unit}"] = Place(f"{root}{data_root}")
-        for gid in re.findall(r"(?m)^docker:[^:]*:(\d+):", context.text("/etc/group")):
-            socket = Place(str(paths.ENGINE_SOCKET), uid=NOBODY, gid=int(gid))
-            if context.is_active(paths.ENGINE_UNIT):
-                places[f"use {socket.path} as the group docker"] = socket
+        if context.is_active(paths.ENGINE_UNIT):
+            places |= _users_of_socket(context)
+    return places
+
+
+def _users_of_socket(context: Context) -> dict[str, Place]:
+    """Return the Engine's socket for its group, and for each user who is or was a member."""
+    socket = str(paths.ENGINE_SOCKET)
+    group = re.search(r"(?m)^docker:[^:]*:(\d+):(.*)", context.text("/etc/group"))
+    members = group[2].split(",") if group else []
+    places = {}
+    if group:
+        places[f"use {socket} as the group docker"] = Place(socket, uid=NOBODY, gid=int(group[1]))
+    for user, uid, gid in _USER.findall(context.text("/etc/passwd")):
+        name = f"use {socket} as user {user}"
+        if user in members or name in context.once(well).worked:
+            best_gid = group[1] if group and user in members else gid
+            places[name] = Place(socket, uid=int(uid), gid=int(best_gid))
     return places
 
 

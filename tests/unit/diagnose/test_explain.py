@@ -60,8 +60,14 @@ def first(changes: dict[str, Any]) -> Finding:
             READ_ONLY,
             "mount -o remount,rw /srv",
         ),
+        (
+            container(state="restarting", restarts=3, mounts={"/conf": "/etc/web"}),
+            (OTHER_PORT, READ_ONLY),
+            new_file("/etc/web/site.conf", "listen\n"),
+            "/etc/web/site.conf",
+        ),
     ],
-    ids=["of-its-topic", "names-its-port", "above-its-path"],
+    ids=["of-its-topic", "names-its-port", "above-its-path", "in-its-mount"],
 )
 def test_a_later_change_of_the_same_thing_goes_before_earlier_ones(
     trouble: dict[str, Any], others: tuple[Difference, ...], cause: Difference, fix: str

@@ -68,6 +68,21 @@ def test_a_disk_of_fstab_that_is_gone_and_one_that_takes_nothing() -> None:
     }
 
 
+@pytest.mark.parametrize(
+    ("users", "members", "gid"),
+    [("anna:x:1000:1000::/:\n", "anna", 103), ("anna:x:1000:1000::/:\n", "", 1000), ("", "", None)],
+    ids=["member", "was-one", "is-gone"],
+)
+def test_the_socket_is_tried_as_each_user_who_had_it(
+    users: str, members: str, gid: int | None
+) -> None:
+    name = f"use {paths.ENGINE_SOCKET} as user anna"
+    probes = machine(name)
+    probes.files |= {"/etc/passwd": users, "/etc/group": f"docker:x:103:{members}\n"}
+    place = trials._users_of_socket(Context(probes)).get(name)
+    assert (place.gid if place else None) == gid
+
+
 def task(state: str, desired: str, age_s: float, error: str = "") -> dict[str, Any]:
     at = time.strftime("%Y-%m-%dT%H:%M:%S.5Z", time.gmtime(NOW - age_s))
     status = {"State": state, "Timestamp": at, "Err": error}

@@ -71,6 +71,12 @@ CASES = (
     ),
     Case("gone", "use.disks", "/srv is not mounted", {"try.disks": failed("mount /srv", "none")}),
     Case("full", "use.disks", "/srv: No space", {"try.disks": failed("write to /srv", "No space")}),
+    Case(
+        "no-member",
+        "use.disks",
+        "cannot use /run/docker.sock as user anna",
+        {"try.disks": failed("use /run/docker.sock as user anna", "Permission denied")},
+    ),
     Case("default", "use.logs", "no new container starts", {"meant.logs": "fluentd: refused"}),
     Case(
         "own", "use.logs", "would not start again", {"try.logs": failed("gelf at a:1", "refused")}
