@@ -15,6 +15,8 @@ from nodeagent.diagnose.facts import Context
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.probes import LocalProbes, patience
 from nodeagent.machine.probes import Probes
+from tests.contract.surroundings import needs_root, own_network
+from tests.lab.host import run
 from tests.unit.diagnose.probes import FakeProbes
 
 
@@ -116,6 +118,15 @@ def test_a_program_that_fails_is_quoted() -> None:
 def test_a_socket_that_is_not_there_is_absent(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="absent"):
         LocalProbes().get(f"unix:{tmp_path}/none:/info")
+
+
+@needs_root
+def test_a_route_that_prohibits_is_no_lack_of_rights() -> None:
+    """The guard of the metadata service is one, on a machine that has lost its default route."""
+    with own_network():
+        run("ip", "route", "add", "prohibit", "192.0.2.1")
+        with pytest.raises(HostError, match="Permission denied"):
+            LocalProbes().get("http://192.0.2.1/")
 
 
 def test_a_link_says_where_it_leads(tmp_path: Path) -> None:

@@ -181,9 +181,10 @@ class LocalProbes:
             connection.request("GET", path, headers=request_headers)
             response = connection.getresponse()
             body: Any = _text(response.read(MOST_ANSWER_BYTES))
-        except PermissionError:
-            raise
         except (OSError, http.client.HTTPException) as error:
+            # In the network it means a route that prohibits, or a firewall, also for root.
+            if isinstance(error, PermissionError) and url.startswith("unix:"):
+                raise
             raise HostError("ask", url, _word(error)) from error
         finally:
             connection.close()
