@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.converge.changes import feed_watchdog
+from nodeagent.converge.changes import WriteFile, feed_watchdog
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.protocols import Host
@@ -50,8 +50,13 @@ def _record_archive(host: Host, image: str, digest: str) -> None:
     _, old_digest = recorded_archive(host)
     if old_digest not in ("", digest):
         host.files.remove(paths.IMAGES / old_digest)
+    archive_record(image, digest).apply(host)
+
+
+def archive_record(image: str, digest: str) -> WriteFile:
+    """Return the change that notes it."""
     text = json.dumps({"image": image, "sha256": digest}) + "\n"
-    host.files.write(paths.CONSUL_ARCHIVE, text, 0o600)
+    return WriteFile(paths.CONSUL_ARCHIVE, text, 0o600)
 
 
 def recorded_archive(host: Host) -> tuple[str, str]:

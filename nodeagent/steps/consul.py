@@ -38,6 +38,7 @@ from nodeagent.converge.consul_changes import (
     LeaveSystemEngine,
     PullArchive,
     TakeProgram,
+    archive_record,
     recorded_archive,
 )
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
@@ -151,7 +152,9 @@ def _is_long_off(host: Host) -> bool:
 def _with_runtime(spec: Spec, state: ConsulState, host: Host) -> ConsulState:
     """Add the installed program, or what the System Engine has of Consul."""
     if spec.consul.runtime != "binary":
-        state = dataclasses.replace(state, archive=_archive(spec, host))
+        is_recorded = recorded_archive(host)[0] == spec.consul.image
+        archive = _archive(spec, host)
+        state = dataclasses.replace(state, archive=archive, is_archive_recorded=is_recorded)
     if spec.consul.runtime != "container":
         return dataclasses.replace(
             state,
@@ -454,7 +457,9 @@ def _program_of_image(spec: Spec, state: ConsulState) -> Plan | None:
     """Return what is to come before systemd can run the image's program; None when it can."""
     present_image = (state.program_of or "").partition(" ")[0]
     if present_image == spec.consul.image:
-        return None
+        if state.archive is None or state.is_archive_recorded:
+            return None
+        return change(archive_record(spec.consul.image, state.archive.name))
     if state.archive is not None:
         take: Change = TakeProgram(state.archive, spec.consul.image)
         if not spec.consul.archive:

@@ -35,6 +35,7 @@ class ConsulState:
     stays: bool = True  # in the System Engine, also after the next boot
     is_leaving: bool = False  # that Engine with the next boot, or could not be made ready for it
     archive: Path | None = None  # of the image, if there is one, whether the spec names it or not
+    is_archive_recorded: bool = True  # else it would stay when another image comes
     program_of: str | None = None  # under systemd: what the installed program was made from
     restart_pending: str | None = None  # under systemd: the run of the unit that is to end
     drop_in: str | None = None  # under systemd: the System Engine's

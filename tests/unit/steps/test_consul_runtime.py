@@ -7,7 +7,9 @@ from dataclasses import replace
 import pytest
 
 from nodeagent import paths
+from nodeagent.converge.consul_changes import recorded_archive
 from nodeagent.errors import HostError
+from nodeagent.steps import consul
 from tests.unit.branches import Killed
 from tests.unit.clusters.classic import classic_cluster
 from tests.unit.clusters.native import assert_one_swarm, cluster, converge, cycle
@@ -39,6 +41,22 @@ def test_a_native_swarms_nodes_have_one_engine() -> None:
     for machine in world.machines.values():
         assert machine.systemd.unit(paths.CONSUL_UNIT).enabled == "enabled"
         assert not machine.systemd.unit(paths.SYSTEM_ENGINE_UNIT).is_active
+
+
+def test_a_damaged_record_of_the_archive_is_written_again() -> None:
+    world = cluster(workers=0)
+    converge(world)
+    machine = world.machines["server11"]
+    record = machine.files.read(paths.CONSUL_ARCHIVE)
+    _, digest = recorded_archive(machine.host)
+    spec = replace(machine.spec, consul=replace(machine.spec.consul, sha256=digest))
+    machine.files.write(paths.CONSUL_ARCHIVE, "{", 0o600)
+    plan = consul.program(spec, consul.observe(spec, machine.host))
+    assert plan is not None
+    [write] = plan.changes
+    write.apply(machine.host)
+    assert machine.files.read(paths.CONSUL_ARCHIVE) == record
+    assert consul.program(spec, consul.observe(spec, machine.host)) is None
 
 
 def test_a_classic_swarms_containers_have_theirs_and_consul_is_one_of_them() -> None:
