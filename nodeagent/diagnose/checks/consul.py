@@ -104,7 +104,7 @@ _DAMAGES = (
     _Damage(
         r"start Raft|invalid database|checksum error|^panic: .*(page|bolt|freelist)|corrupt"
         r"|unexpected fault|^fatal error: fault",
-        "its raft database is damaged (raft/)",
+        "its raft database is damaged (raft/raft.db or raft/wal)",
         "",  # by replace_database
         ends_consul=True,
     ),
@@ -417,7 +417,8 @@ def _token_refusal(facts: Facts) -> Finding | None:
         cause = "Consul shows this node no members at all: its token allows nothing"
     else:
         return None
-    return blame(cause, paths.CONSUL_TOKENS, recovery_refusal, token_refusal, fix=fix)
+    files = f"{paths.CONSUL_TOKENS}; Consul read {paths.CONSUL_KEYS} at its start"
+    return blame(cause, files, recovery_refusal, token_refusal, fix=fix)
 
 
 CHECKS = (

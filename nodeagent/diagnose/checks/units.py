@@ -200,7 +200,11 @@ def _consul(facts: Facts) -> Iterator[Finding]:
     properties = facts[UNITS].get(paths.CONSUL_UNIT, {})
     state = properties.get("ActiveState")
     is_between_ends = state == "active" and properties.get("NRestarts", "0") != "0"
-    if state == "activating" or (is_between_ends and reason_of_end(facts)):
+    _, last_words = signatures.cause(
+        paths.CONSUL_UNIT, (facts.known(UNIT_LOGS) or {}).get(paths.CONSUL_UNIT, [])[-4:]
+    )
+    ends_by_itself = state == "activating" and not signatures.is_of_systemd(last_words)
+    if ends_by_itself or (is_between_ends and reason_of_end(facts)):
         return
     if properties.get("ConditionResult") == "no":  # a file that it needs is missing
         if not facts[CONSUL_FILES]["config"]["problem"]:  # else consul.config names that

@@ -9,6 +9,7 @@ from nodeagent import paths
 from tests.unit.diagnose.cases import NOW, Case
 
 E, S, A, D = paths.ENGINE_UNIT, paths.SYSTEM_ENGINE_UNIT, paths.AGENT_UNIT, "containerd.service"
+C = paths.CONSUL_UNIT
 FAILED = {"ActiveState": "failed", "SubState": "failed", "Result": "exit-code", "MainPID": "0"}
 STOPPED = {"ActiveState": "inactive", "SubState": "dead", "Result": "success", "MainPID": "0"}
 
@@ -203,6 +204,16 @@ CASES = (
         "unit.agent",
         "killed by its watchdog",
         {"units": unit(A, **{**FAILED, "Result": "watchdog"}), "units.logs": {A: []}},
+    ),
+    Case(
+        "no-user",
+        "unit.consul",
+        "Consul does not run: its unit names a user or group that is not there",
+        {
+            "spec": with_(runtime="unit"),
+            "units": with_(**{C: {"LoadState": "loaded", **FAILED, "ActiveState": "activating"}}),
+            "units.logs": {C: [f"{C}: Failed at step USER spawning /bin/consul: No such process"]},
+        },
     ),
     Case(
         "no-farewell",
