@@ -294,7 +294,8 @@ def _container(facts: Facts) -> Iterator[Finding]:
     kind = status["kind"]
     cause, fix = _why_not_running(facts, status, reason)
     restarts = f"{kind} consul: {status['status']}, restarted {status.get('restarts', 0)} times"
-    yield blame(cause, restarts, log_line(facts, reason), fix=fix)
+    unnamed_file = paths.CONSUL_CERTIFICATE if "cert/key pair" in reason else ""
+    yield blame(cause, restarts, log_line(facts, reason), unnamed_file, fix=fix)
 
 
 def _crash_loop(status: ConsulStatus) -> Iterator[Finding]:

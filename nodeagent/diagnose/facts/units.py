@@ -52,7 +52,9 @@ OWN = (
     "/etc/systemd/resolved.conf.d/*",
     f"{paths.LAUNCHER}",
     f"{paths.STATE}/*",
+    f"{paths.IMAGES}/*",
     f"{paths.CONSUL}/*",
+    f"{paths.CONSUL_BINARY.parent}/*",
     f"{paths.CONSUL_CONFIG.parent}/*",
     f"{paths.CONSUL_CONFIG.parent}/*/*",
 )

@@ -606,6 +606,12 @@ CLUSTER = (
             **log(START + 'Failed to start Consul server: Failed to start Raft: invalid database"'),
         },
     ),
+    Case(
+        "no-pair",
+        "consul.container",
+        "Failed to load cert/key pair",
+        down("==> Failed to load cert/key pair: tls: failed to find any PEM data"),
+    ),
     Case("recovery-differs", "consul.acl", "tokens.json", TOKENS_DUE),
     Case(
         "recovery-refused",
