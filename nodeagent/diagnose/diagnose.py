@@ -18,7 +18,7 @@ from pathlib import Path
 from nodeagent import __version__
 from nodeagent.diagnose.advice import ENGINE_OPTIONS, spare_engine
 from nodeagent.diagnose.checks import CHECKS, SOURCES
-from nodeagent.diagnose.explain import with_changes
+from nodeagent.diagnose.explain import needs_changes, with_changes
 from nodeagent.diagnose.facts import Context, collect
 from nodeagent.diagnose.facts.before import CHANGES
 from nodeagent.diagnose.findings import (
@@ -115,9 +115,9 @@ def look(context: Context, *, only: Iterable[str] = (), is_whole: bool = False) 
     def is_enough(facts: Facts) -> bool:
         verdict = diagnose(facts, only=only)
         first = verdict.first
-        needs_changes = first is not None and (first.status == "warn" or first.check.layer == "use")
-        if needs_changes and verdict.outcome != "converging" and facts.known(CHANGES) is None:
-            return False  # without them it names no cause
+        lacks_changes = first is not None and needs_changes(first) and facts.known(CHANGES) is None
+        if lacks_changes and verdict.outcome != "converging":
+            return False
         return verdict.outcome in ("fail", "converging") or not verdict.count("unknown")
 
     facts = collect(SOURCES, context, lambda facts: not is_whole and is_enough(facts))

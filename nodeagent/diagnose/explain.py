@@ -97,6 +97,13 @@ def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
     return replace(verdict, results=tuple(results))
 
 
+def needs_changes(result: Result) -> bool:
+    """Whether a finding names no cause without them."""
+    topics = _topics(result)
+    sees_a_sign = bool(topics) and topics[0] != _IF_NAMED
+    return sees_a_sign or result.status == "warn" or result.check.layer == "use"
+
+
 def _suspects_of(result: Result, changes: Changes) -> list[Suspect]:
     finding = result.finding
     if finding is None or not result.is_wrong or result.check.id == "use.aside":

@@ -168,6 +168,18 @@ TROUBLES = (
         ("Read-only file system", "mount /srv/data"),
     ),
     Trouble(
+        "a-part-of-the-engines-data-that-is-read-only",
+        "mount -o bind,ro /var/lib/docker/image /var/lib/docker/image",
+        "use.disks",
+        ("Read-only file system", "mount /var/lib/docker/image"),
+    ),
+    Trouble(
+        "no-port-to-connect-from",
+        "sysctl -qw 'net.ipv4.ip_local_port_range=8301 8301'",
+        "consul.http",
+        ("ip_local_port_range",),
+    ),
+    Trouble(
         "a-source-that-is-not-there",
         "sed -i s/:8000/:9/ /etc/apt/sources.list",
         "use.packages",

@@ -39,6 +39,7 @@ CONTAINERD = "containerd.service"
 SHIM = "containerd-shim-runc-v2"
 NOBODY = 65534
 DIRECTORIES = ("/", "/tmp", "/var", "/var/log", str(paths.STATE))
+ENGINE_DIRECTORIES = ("containers", "image", "network", "overlay2", "swarm", "tmp", "volumes")
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
 _FSTAB_PLACE = re.compile(r"(?m)^\s*[^#\s]\S*\s+(/\S*)\s(?!.*noauto)")
 _USER = re.compile(r"(?m)^([^:]+):[^:]*:(\d+):(\d+):")  # passwd(5)
@@ -226,7 +227,9 @@ def _log_listeners(context: Context) -> Trials:
 def _disks(context: Context) -> Trials:
     """Write where the node and its containers do, as the user who does; look for their mounts."""
     seen = context.once(view)
-    directories = (*DIRECTORIES, seen.data_root, *filter(context.has, apt.DIRECTORIES))
+    of_engine = (f"{seen.data_root}/{name}" for name in ENGINE_DIRECTORIES)
+    directories = (*DIRECTORIES, seen.data_root)
+    directories += tuple(filter(context.has, (*of_engine, *apt.DIRECTORIES)))
     places = {f"write to {path}": Place(path) for path in directories}
     wanted = set(_FSTAB_PLACE.findall(context.text("/etc/fstab")))
     mounted = machine.mounts(seen)

@@ -647,7 +647,9 @@ def test_consul_may_miss_the_port_of_an_engine_that_starts(engine: str, outcome:
     assert verdict.outcome == outcome
 
 
-@pytest.mark.parametrize(("check", "is_enough"), [("use.disks", False), ("host.packages", True)])
+@pytest.mark.parametrize(
+    ("check", "is_enough"), [("use.disks", False), ("consul.http", False), ("host.packages", True)]
+)
 def test_the_changes_are_waited_for_where_only_they_name_the_cause(
     check: str, is_enough: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
