@@ -25,6 +25,7 @@ from nodeagent.diagnose.steps import MAX_CAUSE, wake_agent
 from nodeagent.steps.units import unmask
 
 MANY_RESTARTS = 3
+STATUSES_OF_SYSTEMD = range(200, 246)  # of a program that it could not execute: systemd.exec(5)
 RECENT_S = 60.0  # a unit that has run for longer has stopped failing
 NOT_ENDED = ("active", "reloading", "activating", "deactivating")  # values of ActiveState
 # What an Engine that does not run breaks: all of its checks but eng.cfg.*, on its daemon.json.
@@ -171,7 +172,9 @@ def _ended(facts: Facts, unit: str, name: str, state: str) -> Finding:
     status = properties.get("ExecMainStatus", "?")
     ending = RESULTS.get(result, f"exited with status {status}")
     own_lines = signatures.own_lines(unit, log)
-    if own_lines and result in ("exit-code", "start-limit-hit"):
+    if result == "exit-code" and not _was_executed(properties):
+        ending = f"could not be executed: status {status} in systemd.exec(5)"
+    elif own_lines and result in ("exit-code", "start-limit-hit"):
         ending += f": {own_lines[-1]}"
     return Finding(
         cause=f"{name} {ending}"[:MAX_CAUSE].rstrip(" ."),
@@ -180,6 +183,11 @@ def _ended(facts: Facts, unit: str, name: str, state: str) -> Finding:
         # These two say why it ended, the others only how.
         confidence="proved" if result in ("oom-kill", "watchdog") else "possible",
     )
+
+
+def _was_executed(properties: Mapping[str, str]) -> bool:
+    """Whether a unit's exit status is its program's own."""
+    return int(properties.get("ExecMainStatus") or 0) not in STATUSES_OF_SYSTEMD
 
 
 def _was_stopped(unit: str, properties: Mapping[str, str]) -> bool:
@@ -200,10 +208,7 @@ def _consul(facts: Facts) -> Iterator[Finding]:
     properties = facts[UNITS].get(paths.CONSUL_UNIT, {})
     state = properties.get("ActiveState")
     is_between_ends = state == "active" and properties.get("NRestarts", "0") != "0"
-    _, last_words = signatures.cause(
-        paths.CONSUL_UNIT, (facts.known(UNIT_LOGS) or {}).get(paths.CONSUL_UNIT, [])[-4:]
-    )
-    ends_by_itself = state == "activating" and not signatures.is_of_systemd(last_words)
+    ends_by_itself = state == "activating" and _was_executed(properties)
     if ends_by_itself or (is_between_ends and reason_of_end(facts)):
         return
     if properties.get("ConditionResult") == "no":  # a file that it needs is missing

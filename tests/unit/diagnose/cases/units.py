@@ -211,8 +211,18 @@ CASES = (
         "Consul does not run: its unit names a user or group that is not there",
         {
             "spec": with_(runtime="unit"),
-            "units": with_(**{C: {"LoadState": "loaded", **FAILED, "ActiveState": "activating"}}),
+            "units": unit(C, **FAILED | {"ActiveState": "activating", "ExecMainStatus": "217"}),
             "units.logs": {C: [f"{C}: Failed at step USER spawning /bin/consul: No such process"]},
+        },
+    ),
+    Case(
+        "not-executed",
+        "unit.consul",
+        "Consul could not be executed: status 203",
+        {
+            "spec": with_(runtime="unit"),
+            "units": unit(C, **FAILED | {"ActiveState": "activating", "ExecMainStatus": "203"}),
+            "units.logs": {C: ["agent: Exit code: code=1"]},
         },
     ),
     Case(
