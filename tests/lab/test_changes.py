@@ -176,7 +176,7 @@ TROUBLES = (
     Trouble(
         "no-port-to-connect-from",
         "sysctl -qw 'net.ipv4.ip_local_port_range=8301 8301'",
-        "consul.http",
+        "host.net.peers",
         ("ip_local_port_range",),
     ),
     Trouble(
