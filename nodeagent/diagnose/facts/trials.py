@@ -228,8 +228,8 @@ def _disks(context: Context) -> Trials:
     """Write where the node and its containers do, as the user who does; look for their mounts."""
     seen = context.once(view)
     of_engine = (f"{seen.data_root}/{name}" for name in ENGINE_DIRECTORIES)
-    directories = (*DIRECTORIES, seen.data_root)
-    directories += tuple(filter(context.has, (*of_engine, *apt.DIRECTORIES)))
+    present = filter(context.has, (*of_engine, *apt.DIRECTORIES))
+    directories = (*DIRECTORIES, seen.data_root, *present)
     places = {f"write to {path}": Place(path) for path in directories}
     wanted = set(_FSTAB_PLACE.findall(context.text("/etc/fstab")))
     mounted = machine.mounts(seen)
