@@ -135,6 +135,14 @@ def test_a_machine_by_a_name_of_the_owners(owner: Owner, client: SshClient) -> N
     assert client.is_open("web", owner.port), "its refusal proves it, too"
 
 
+def test_a_reset_is_an_answer(client: SshClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reset(*_arguments: object, **_options: object) -> None:
+        raise ConnectionResetError
+
+    monkeypatch.setattr(socket, "create_connection", reset)
+    assert client.is_open(HERE, 9)
+
+
 def connect_anew(owner: Owner, times: int) -> None:
     for _ in range(times):
         SshClient(owner.cluster_hosts).run(HERE, "id", timeout_s=30)

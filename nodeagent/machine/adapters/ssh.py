@@ -159,7 +159,7 @@ class SshClient:
         try:
             connection = socket.create_connection((host, port), timeout=PROBE_S)
             connection.close()
-        except ConnectionRefusedError:
+        except (ConnectionRefusedError, ConnectionResetError):  # the latter as a listener ends
             return True
         except OSError:
             return False
