@@ -13,6 +13,8 @@ lost, with all of Consul's data, the Swarm that its managers are in is recorded 
 that its owner has had adopted (`adoption.py`).
 
 Managers join one at a time, under a lock in Consul: each join changes the size of their quorum.
+The second and third may join together, for two managers survive no death either. The Swarm's leader
+adds them one after the other (swarmkit manager/state/raft, `Join`).
 """
 
 from __future__ import annotations
@@ -268,14 +270,12 @@ def _clean_up(spec: Spec, state: NativeState, record: Record) -> Plan | None:
             changes += places.keep(spec, state.entries, entry, state.machine)
         changes += [_drop(entry) for entry in state.former]
         return change(*changes)
-    keys = Keys.of(spec)
-    join_lock = state.entry(keys.join_lock)
-    join_session = join_lock.held_by(state.node)
-    if join_session:
-        return change(ReleaseLock(keys.join_lock, join_session))
+    join_lock = state.own_join_lock(spec)
+    if join_lock:
+        return change(ReleaseLock(join_lock, state.entry(join_lock).session))
     init_session = record.entry.session
     if record.node == state.node and init_session:
-        return change(ReleaseLock(keys.state, init_session))
+        return change(ReleaseLock(Keys.of(spec).state, init_session))
     return None
 
 
@@ -318,7 +318,7 @@ def _join_as_manager(spec: Spec, state: NativeState, record: Record) -> Plan:
         )
     if not managers:
         return wait(_MANAGER_TO_JOIN)
-    session = _join_session(spec, state)
+    session = _join_session(spec, state, at_once=2 if len(state.managers) == 1 else 1)
     if isinstance(session, Plan):
         return session
     join = JoinSwarm(
@@ -347,17 +347,21 @@ def _manager_at(address: str) -> str:
     return f"{address}:{paths.SWARM_MANAGER_PORT}"
 
 
-def _join_session(spec: Spec, state: NativeState) -> str | Plan:
-    """Return the session with which this node holds the managers' join lock, or how to get one."""
-    key = Keys.of(spec).join_lock
-    lock = state.entry(key)
-    session = lock.held_by(state.node)
-    if session:
-        return session
-    if lock.session:
-        return wait(f"{lock.value} to finish joining the Swarm as manager")
+def _join_session(spec: Spec, state: NativeState, at_once: int = 1) -> str | Plan:
+    """Return the session with which this node holds a join lock, or how to get one.
+
+    `at_once` is how many servers may hold one now.
+    """
+    own_lock = state.own_join_lock(spec)
+    if own_lock:
+        return state.entry(own_lock).session
+    locks = {key: state.entry(key) for key in Keys.of(spec).join_locks}
+    holders = [lock.value for lock in locks.values() if lock.session]
+    if len(holders) >= at_once:
+        return wait(f"{holders[0]} to finish joining the Swarm as manager")
+    key = next(key for key, lock in locks.items() if not lock.session)
     reason = "take the managers' join lock"
-    return change(TakeLock(key, state.node, lock.index, reason))
+    return change(TakeLock(key, state.node, locks[key].index, reason))
 
 
 def _move(spec: Spec, state: NativeState, swarm: SwarmInfo) -> Plan:

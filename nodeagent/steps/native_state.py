@@ -66,6 +66,11 @@ class NativeState:
         """Return a key of Consul's KV; ABSENT if it is not there."""
         return self.entries.get(key, ABSENT)
 
+    def own_join_lock(self, spec: Spec) -> str:
+        """Return the key of the join lock that this node holds; "" for none."""
+        locks = Keys.of(spec).join_locks
+        return next((key for key in locks if self.entry(key).held_by(self.node)), "")
+
     @property
     def has_moved(self) -> bool:
         """Whether the Engine is in its Swarm at an address that this machine no longer has."""
@@ -118,9 +123,7 @@ def observe(spec: Spec, host: Host, engine: EngineInfo | None) -> NativeState:
     if _is_in_another_swarm(spec, state, swarm):
         is_servers_choice = _is_swarm_of_most_servers(spec, host)
         return replace(state, is_servers_choice=is_servers_choice)
-    keys = Keys.of(spec)
-    join_lock = state.entry(keys.join_lock)
-    if state.is_managing and join_lock.held_by(state.node):
+    if state.is_managing and state.own_join_lock(spec):
         return _with_former_entries(spec, host, state, swarm)
     return state
 

@@ -73,7 +73,8 @@ class Keys:
     state: str  # the record, for servers alone
     worker_entry: str  # the record with the workers' join token: all that workers can read of it
     manager_token: str
-    join_lock: str  # held by the one server that is joining the Swarm as a manager
+    join_lock: str  # held by the server that is joining the Swarm as a manager
+    second_join_lock: str  # by another one beside it, while the Swarm has one manager
 
     @classmethod
     def of(cls, spec: Spec) -> Keys:
@@ -82,4 +83,9 @@ class Keys:
             worker_entry=f"{spec.key_prefix}worker/swarm",
             manager_token=f"{spec.key_prefix}swarm/manager-token",
             join_lock=f"{spec.key_prefix}swarm/manager-join",
+            second_join_lock=f"{spec.key_prefix}swarm/manager-join-second",
         )
+
+    @property
+    def join_locks(self) -> tuple[str, str]:
+        return self.join_lock, self.second_join_lock

@@ -197,6 +197,7 @@ OTHERS = (
     "swarm/state",
     "swarm/manager-token",
     "swarm/manager-join",
+    "swarm/manager-join-second",
     "swarm/new",
     "secrets/state",
     "worker/swarm",

@@ -199,6 +199,14 @@ def holding(state: NativeState, holder: str, *, held: bool = True) -> NativeStat
     return replace(state, entries={**state.entries, KEYS.join_lock: lock})
 
 
+YOUNG = replace(PUBLISHED, managers={"10.10.0.12:2377": True})
+
+
+def second(state: NativeState, holder: str) -> NativeState:
+    lock = Entry(holder, 10, "session-10")
+    return replace(state, entries={**state.entries, KEYS.second_join_lock: lock})
+
+
 def without(state: NativeState, key: str) -> NativeState:
     return replace(state, entries={k: v for k, v in state.entries.items() if k != key})
 
@@ -228,6 +236,28 @@ def without(state: NativeState, key: str) -> NativeState:
         pytest.param(
             SERVER, holding(MEMBER, ME),
             ["do release nodeagent/demo/swarm/manager-join"], id="joined-and-killed-with-the-lock",
+        ),
+        pytest.param(
+            SERVER, holding(YOUNG, "server13"), ["do take the managers' join lock"],
+            id="the-third-joins-beside-the-second",
+        ),
+        pytest.param(
+            SERVER, second(holding(YOUNG, "server13"), ME),
+            ["do join the cluster's Swarm as manager through 10.10.0.12:2377"],
+            id="the-second-lock-is-mine",
+        ),
+        pytest.param(
+            SERVER, second(holding(YOUNG, "server13"), "server14"),
+            ["wait server13 to finish joining the Swarm as manager"], id="the-fourth-waits",
+        ),
+        pytest.param(
+            SERVER, second(PUBLISHED, "server14"),
+            ["wait server14 to finish joining the Swarm as manager"],
+            id="the-fourth-waits-for-both",
+        ),
+        pytest.param(
+            SERVER, second(MEMBER, ME), ["do release nodeagent/demo/swarm/manager-join-second"],
+            id="joined-with-the-second-lock",
         ),
         pytest.param(
             SERVER, holding(MEMBER, "server13"), ["done manager in Swarm swarm-cluster"],
