@@ -41,10 +41,13 @@ write_files:
     but its standard library, at every boot until it has succeeded. What it prints goes to
     /var/log/cloud-init-output.log: a sentence per step, and on failure one with the fix. Running it
     again is harmless.
+
+    apt works beside the rest, and the agent waits for it where it has to (steps/packages.py).
     """
 
     from __future__ import annotations
 
+    import fcntl
     import hashlib
     import http.client
     import importlib.util
@@ -57,6 +60,7 @@ write_files:
     import urllib.error
     import urllib.parse
     import urllib.request
+    from concurrent.futures import Future, ThreadPoolExecutor
     from pathlib import Path
 
     PROGRAM = Path("/opt/nodeagent")
@@ -67,6 +71,17 @@ write_files:
     )
     # Ubuntu's installer offers it. A second Engine beside it would take its socket.
     DOCKER_SNAP = "etc/systemd/system/snap.docker.dockerd.service"
+    # Debian's images also ask for the lists of sources and of descriptions: two thirds of the bytes.
+    APT_GET = (
+        "apt-get -q -o Acquire::Languages=none "
+        "-o Acquire::IndexTargets::deb-src::Sources::DefaultEnabled=false"
+    )
+    # What the Engine's package recommends itself (apt-patterns(7)), such as its client and AppArmor,
+    # but for what no node needs: git with its Perl is for `docker build`.
+    RECOMMENDED = (
+        "?reverse-recommends(?exact-name({})) ?not(?installed) ?not(?virtual) "
+        '?not(?name("^(git|needrestart|dbus-user-session|ubuntu-fan|cgroup.*)$"))'
+    )
     ATTEMPT_TIMEOUT_S = 20
     LONGEST_PAUSE_S = 30
     WORTH_A_RETRY = (408, 425, 429)  # of the 4xx answers; the others stay what they are
@@ -91,14 +106,17 @@ write_files:
                 say("this user-data was installed before; what was changed since then stays")
                 clean(config)
                 sys.exit(0)
-            has_snap = Path(config.get("root", "/"), DOCKER_SNAP).exists()
-            if "engine" in config and not has_snap:  # the agent says what to do
-                get_engine(config["engine"])
-            if "nft" in config and shutil.which("apt-get") and not shutil.which("nft"):
-                apt_install(config["nft"])
-            command = get_program(config, program)
-            say("installing")
-            sys.exit(install(command, config, program, digest.hexdigest()))
+            with ThreadPoolExecutor(1) as beside:  # whatever fails, apt is not cut off
+                packages = get_packages(config, program, beside)
+                if lacks_venv(config):
+                    packages.result()
+                code = install(get_program(config, program), config, program)
+            packages.result()
+            if not code:
+                (program / "installed-user-data").write_text(digest.hexdigest(), "ascii")
+                os.sync()  # before that goes which would try again
+                clean(config)
+            sys.exit(code)
         except BootstrapError as error:
             problem = str(error)
         except OSError as error:
@@ -121,30 +139,59 @@ write_files:
                 Path(config[name]).unlink(missing_ok=True)
 
 
-    def install(command: list[str], config: dict[str, str], program: Path, digest: str) -> int:
-        """Run `nodeagent install`; return its exit status. What is of no use afterwards goes."""
+    def install(command: list[str], config: dict[str, str], program: Path) -> int:
+        """Run `nodeagent install`; return its exit status."""
+        say("installing")
         words = [*command, "install", "--spec", config["spec"]]
         if "secrets" in config and Path(config["secrets"]).exists():  # else they are installed already
             words += ["--secrets", config["secrets"]]
         # By force: what was unpacked before the power went may be files without anything in them.
         unpack = {"SHIV_ROOT": str(program / "lib"), "SHIV_FORCE_EXTRACT": "1"}
-        code = subprocess.run(words, env={**os.environ, **unpack}).returncode
-        if not code:
-            (program / "installed-user-data").write_text(digest, "ascii")
-            os.sync()  # before that goes which would try again
-            clean(config)
-        return code
+        return subprocess.run(words, env={**os.environ, **unpack}).returncode
 
 
-    def get_engine(package: str) -> None:
-        """Install a Docker Engine where there is none, as in a provider's plain image."""
-        if not shutil.which("apt-get"):
-            return  # the agent says what to do
+    def get_packages(config: dict[str, str], program: Path, beside: ThreadPoolExecutor) -> Future[None]:
+        """Have apt begin with what this machine lacks, as in a provider's plain image."""
+        pending = program / "packages-pending"
+        packages = missing_packages(config) if shutil.which("apt-get") else []  # or the agent says so
+        if not packages and not pending.exists():
+            return beside.submit(lambda: None)
+        program.mkdir(parents=True, exist_ok=True)
+        lock = os.open(pending, os.O_RDWR | os.O_CREAT, 0o600)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        os.fsync(lock)
+
+        def install_packages() -> None:
+            try:
+                apt_install(packages, config.get("engine", ""))
+                pending.unlink(missing_ok=True)
+            finally:
+                os.close(lock)
+
+        return beside.submit(install_packages)
+
+
+    def missing_packages(config: dict[str, str]) -> list[str]:
+        packages = []
+        has_snap = Path(config.get("root", "/"), DOCKER_SNAP).exists()  # the agent says what to do
+        if "engine" in config and not has_snap and lacks_engine(config["engine"]):
+            packages += [config["engine"], *config.get("with_engine", "").split()]
+        if "nft" in config and not shutil.which("nft"):
+            packages.append(config["nft"])
+        if lacks_venv(config):
+            packages.append("python3-venv")
+        return packages
+
+
+    def lacks_engine(package: str) -> bool:
         asked = ["dpkg-query", "--show", "--showformat", "${db:Status-Status}", package]
         status = subprocess.run(asked, capture_output=True, text=True).stdout
         is_half_done = status in ("half-installed", "unpacked", "half-configured")  # power was lost
-        if is_half_done or not shutil.which("dockerd"):
-            apt_install(package)
+        return is_half_done or not shutil.which("dockerd")
+
+
+    def lacks_venv(config: dict[str, str]) -> bool:
+        return "package" in config and not importlib.util.find_spec("ensurepip")
 
 
     def get_program(config: dict[str, str], program: Path) -> list[str]:
@@ -263,10 +310,8 @@ write_files:
     def get_package(config: dict[str, str], program: Path) -> Path:
         """Return the command of a virtual environment that the wanted package is installed in."""
         package, venv = config["package"], program / "venv"
-        if not importlib.util.find_spec("ensurepip"):
-            if not shutil.which("apt-get"):
-                raise BootstrapError("python3 has no ensurepip (install your distribution's package)")
-            apt_install("python3-venv")
+        if lacks_venv(config) and not shutil.which("apt-get"):
+            raise BootstrapError("python3 has no ensurepip (install your distribution's package)")
         say(f"installing {package} into {venv}")
         run("make a virtual environment", [sys.executable, "-m", "venv", "--clear", str(venv)])
         pip = [str(venv / "bin" / "python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
@@ -279,15 +324,27 @@ write_files:
         return venv / "bin" / "nodeagent"
 
 
-    def apt_install(package: str) -> None:
-        say(f"installing {package}")
-        # apt-daily may be at it, or the network not up. After a while any list will do: an owner's own
-        # repository may be gone for good.
-        strict = "until apt-get -q -o APT::Update::Error-Mode=any update; do sleep 5; done"
-        run("apt-get update", ["sh", "-c", f"timeout 300 sh -c '{strict}' || apt-get -q update"])
-        subprocess.run(["dpkg", "--configure", "-a"])  # else apt-get refuses, if power was lost in it
-        patient = ("-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8")
-        run(f"install {package}", ["apt-get", "-q", "-y", *patient, "install", package])
+    def apt_install(packages: list[str], engine: str) -> None:
+        """Install these, and finish what a power cut has interrupted."""
+        if packages:
+            say(f"installing {', '.join(packages)}")
+            # apt-daily may be at it, or the network not up. After a while any list will do: an owner's
+            # own repository may be gone for good.
+            strict = f"until {APT_GET} -o APT::Update::Error-Mode=any update; do sleep 5; done"
+            run("apt-get update", ["sh", "-c", f"timeout 300 sh -c '{strict}' || {APT_GET} update"])
+        subprocess.run(["dpkg", "--configure", "-a"])  # else apt-get refuses
+        if not packages:
+            return
+        patient = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]
+        # The agent starts the Engine, once it has its options (https://systemd.io/ENVIRONMENT/).
+        whole = ["env", "SYSTEMD_OFFLINE=1", *APT_GET.split(), "-y", *patient, "install", *packages]
+        recommended = [RECOMMENDED.format(engine)] if engine in packages else []
+        what = f"install {', '.join(packages)}"
+        try:
+            run(what, [*whole, "--no-install-recommends", *recommended])
+        except BootstrapError:  # apt's own choice leaves out what cannot be had
+            run(what, whole)
+        subprocess.run(["systemctl", "daemon-reload"])
 
 
     def run(what: str, argv: list[str], fix: str = "its own words stand above") -> None:

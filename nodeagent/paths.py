@@ -93,6 +93,7 @@ AGENT_UNIT = "nodeagent.service"
 
 PROGRAM = Path("/opt/nodeagent")
 LAUNCHER = PROGRAM / "nodeagent"  # the script that starts the installed release
+PACKAGES_PENDING = PROGRAM / "packages-pending"  # of user-data; locked while apt installs them
 RELEASES = PROGRAM / "release"  # the files of releases, for new machines that ask for them
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
 RESTORE_FILES = PROGRAM / "restore"  # the backup that is being restored, by its SHA-256
@@ -204,6 +205,7 @@ CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer
 UNHEARD = RUN / "unheard"  # nodes that the Swarm wrongly lists as down, or under other names
 MTU_DOUBT = RUN / "mtu-doubt"  # the interface has another MTU than OWN_MTU says
 MISNAMED = RUN / "misnamed"  # the Swarm has another name for this node
+REQUEST_SEEN = RUN / "request-seen"  # a worker's, which Consul's leader has not answered
 QUORUM_LOST = RUN / "quorum-lost"  # too few of the cluster's servers are alive
 CONSUL_ALONE = RUN / "consul-alone"  # Consul met nobody, though it asks a cloud's list of machines
 

@@ -45,7 +45,7 @@ SECONDS: Mapping[str, int] = {
     "lab/test_hung.py": 450,
     "lab/test_images.py": 150,
     "lab/test_ingress.py": 900,
-    "lab/test_install_ways.py": 300,
+    "lab/test_install_ways.py": 360,
     "lab/test_join_by_name.py": 60,
     "lab/test_kills.py": 200,
     "lab/test_lab.py": 130,

@@ -393,8 +393,8 @@ def watch(
     """Start threads that wake the loop, until `stop`, when something moves that it has to see to.
 
     That is: the Engine or a container of ours has ended, a routing rule has gone, the cluster's
-    record in Consul has changed, or a classic Swarm has another leader. `on_consul_news` is called,
-    too, after an outage of Consul.
+    record in Consul has changed, a classic Swarm has another leader, or a new machine's packages
+    are installed. `on_consul_news` is called, too, after an outage of Consul.
     """
 
     wake = host.clock.wake
@@ -427,8 +427,11 @@ def watch(
     def on_rules() -> None:
         host.network.watch_rules(wake, stop)
 
+    def on_packages() -> None:
+        host.files.watch_lock(paths.PACKAGES_PENDING, wake)
+
     threads = []
-    for watcher in (on_engine, on_consul, on_primary, on_containers, on_rules):
+    for watcher in (on_engine, on_consul, on_primary, on_containers, on_rules, on_packages):
         thread = threading.Thread(target=watcher, name=watcher.__name__, daemon=True)
         thread.start()
         threads.append(thread)

@@ -127,6 +127,9 @@ class Files(Protocol):
     def is_held(self, path: Path) -> bool:
         """Whether a living process has `path` as its lock."""
 
+    def watch_lock(self, path: Path, wake: Callable[[], None]) -> None:
+        """Call `wake` once another process has let go of this lock; never without such a file."""
+
     def enter(self, root: Path) -> None:
         """Make `root` this process's root directory for the rest of its life.
 
@@ -236,7 +239,7 @@ class Systemd(Protocol):
         """Run a program to its end; raises HostError, with what it printed, if it fails."""
 
     def watch(self, name: str, wake: Callback, stop: Event) -> None:
-        """Block until `stop`, and call `wake` whenever the unit's main process has ended."""
+        """Block until `stop`, and call `wake` when the unit's process has started or ended."""
 
     def notify(self, **values: str) -> None:
         """Send sd_notify(3) messages such as READY=1, STATUS=… and WATCHDOG=1.

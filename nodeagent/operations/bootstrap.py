@@ -122,6 +122,9 @@ class Bootstrap:
             image = images.get(target.name, {})
             self._tell_of(target, facts[target.name], image, staged[target.role])
         self.at_once(lambda target: self.install(target, staged[target.role]), new_targets)
+        nodes = [target for target in order.targets if target not in new_targets]
+        unfinished = [node for node in nodes if facts[node.name].lacks_packages]
+        self.at_once(lambda target: self.install(target, ()), unfinished)
         self.at_once(self.wait_ready, order.targets)
         return self.write_user_data(order)
 
@@ -344,7 +347,7 @@ class Bootstrap:
         self.shell.run(server.ssh, KEEP, str(place), digest, stdin=content, timeout_s=PATIENCE_S)
 
     def install(self, target: Target, files: Iterable[StagedFile]) -> None:
-        """Make a node of a machine, by these files."""
+        """Make a node of a machine, by these files and those that an earlier call has left."""
         self.say(f"{target.name}: install nodeagent as a {target.role}")
         content = bundle(files).reveal().encode("latin-1")
         self.shell.run(target.ssh, INSTALL, stdin=content, timeout_s=INSTALL_S)

@@ -44,6 +44,7 @@ print(json.dumps({
     "network": network[0] if network else "",
     "is_told": private == own,
     "cluster": cluster[1] if cluster else "",
+    "lacks_packages": os.path.exists("/opt/nodeagent/packages-pending"),
     "processor": platform.machine(),
     "python": list(sys.version_info[:2]),
 }))
@@ -71,6 +72,7 @@ class MachineFacts:
     python: tuple[int, int]
     hostname: str  # as nodes are named, whatever the list calls it; it may be no name for one
     baked: str  # the text of paths.BAKED; "": it is not from a baked image
+    lacks_packages: bool = False  # nodeagent is installed, and apt had not ended well
 
 
 def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
@@ -165,6 +167,7 @@ def read_answer(name: str, output: str) -> MachineFacts:
             python=(int(major), int(minor)),
             hostname=short_name(one_line(_text(answer["hostname"])[:64])),
             baked=_text(answer["baked"]),
+            lacks_packages=answer.get("lacks_packages") is True,
         )
     except (ValueError, TypeError, KeyError) as error:
         raise HostError("look at", name, f"unclear answer: {output[:200]}") from error

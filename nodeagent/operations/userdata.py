@@ -91,6 +91,8 @@ def staged_files(
         "script": str(paths.CLOUD_INIT_SCRIPT),
         "engine": ENGINE_PACKAGE,
     }
+    if cluster.updates.window is not None:
+        config["with_engine"] = "needrestart"  # which restarts what uses an updated library
     if cluster.ports.public is not None:
         config["nft"] = "nftables"  # the package, for a machine that has no such program
     if secrets_json is not None:

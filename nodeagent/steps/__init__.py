@@ -25,6 +25,7 @@ from nodeagent.steps import (
 from nodeagent.steps.adoption import deferred
 from nodeagent.steps.classic import port, signing
 from nodeagent.steps.drain import step as drain
+from nodeagent.steps.packages import after_packages
 from nodeagent.steps.room import step as room
 from nodeagent.steps.updates import step as updates
 
@@ -35,10 +36,10 @@ STEPS: tuple[Step, ...] = (
     deferred(dns.STEP),
     consul.STEP,
     port.STEP,
-    deferred(engine.STEP, engine.as_found),
+    after_packages(deferred(engine.STEP, engine.as_found)),
     quorum.STEP,
     deferred(guard.STEP, guard.as_found),
-    ports.STEP,
+    after_packages(ports.STEP),
     access.STEP,
     signing.STEP,
     swarm.STEP,
@@ -47,6 +48,6 @@ STEPS: tuple[Step, ...] = (
     labels.STEP,
     drain.STEP,
     deferred(restart.STEP),
-    updates.STEP,
+    after_packages(updates.STEP),
     room.STEP,
 )

@@ -122,7 +122,18 @@ def test_an_image_without_the_program_says_so(lab: Lab, data: dict[str, Any]) ->
 # -- onto a provider's plain image
 
 
-def test_a_machine_without_an_engine_gets_one(lab: Lab, data: dict[str, Any]) -> None:
+GO_ON = "/root/go-on"
+#: Has apt stop when all is unpacked and nothing is set up, until that file is there.
+HOLD_APT = f"""#!/bin/sh
+[ "$DPKG_HOOK_ACTION" = configure ] && [ -e /usr/sbin/dockerd ] || exit 0
+touch /run/held
+until [ -e {GO_ON} ]; do sleep 0.1; done
+"""
+
+
+@pytest.fixture
+def held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
+    """A machine without an Engine, whose agent has done all that it can while apt is held."""
     machine = lab.machine(
         "ways-plain", address="10.10.0.48", user_data=cluster.user_data(data, "server")
     )
@@ -134,12 +145,59 @@ def test_a_machine_without_an_engine_gets_one(lab: Lab, data: dict[str, Any]) ->
         for path in (machine.root / "etc/apt/sources.list.d").iterdir():
             path.unlink()
         (machine.root / "etc/apt/sources.list").write_text(f"deb [trusted=yes] {served} ./\n")
+        machine.write("/usr/local/bin/hold-apt", HOLD_APT, 0o755)
+        machine.write("/etc/dpkg/dpkg.cfg.d/hold", "pre-invoke=/usr/local/bin/hold-apt\n")
         machine.boot()
-        cluster.wait_ready([machine])
-        assert machine.wait_cloud_init()["errors"] == []
-        assert "nodeagent: installing docker.io" in machine.read(TOLD)
+        wait_for(machine, "access", "done")
+        host.wait_until(cluster.inside(machine, "/run/held").exists, 60, "apt to be held")
+        yield machine
     finally:
         machine.destroy()
+
+
+def wait_for(machine: Machine, step: str, state: str) -> dict[str, str]:
+    def result() -> dict[str, str] | host.Waiting:
+        status = cluster.status(machine)
+        found = status.get("steps", {}).get(step, {})
+        return dict(found) if found.get("state") == state else host.Waiting(status)
+
+    return host.wait_until(result, 120, f"{step} to be {state}")
+
+
+def engine_starts(machine: Machine) -> int:
+    return machine.sh("journalctl -b -u docker.service").count('msg="Starting up"')
+
+
+def test_a_machine_without_an_engine_gets_one_while_consul_elects(held: Machine) -> None:
+    assert "apt" in wait_for(held, "engine", "waiting")["sentence"]
+    said = held.run("nodeagent", "diagnose", check=False, timeout_s=60).stdout
+    assert "apt to install" in " ".join(said.split()), said
+    assert "BROKEN" not in said, said
+    held.sh(f"touch {GO_ON}")
+    cluster.wait_ready([held])
+    assert held.wait_cloud_init()["errors"] == []
+    assert engine_starts(held) == 1
+    assert "E: " not in held.read(TOLD), "apt took what it was asked at first"
+    assert "blocked" not in held.journal("nodeagent")
+    assert len(cluster.swarm_nodes(held)) == 1, "the Engine's client has come with it"
+
+
+def test_power_is_lost_while_apt_installs_the_engine(held: Machine) -> None:
+    held.kill()
+    held.write(GO_ON, "")
+    held.boot()
+    cluster.wait_ready([held])
+    assert held.wait_cloud_init()["errors"] == []
+    assert "blocked" not in held.journal("nodeagent")
+    assert held.sh("dpkg --audit") == ""
+
+
+def test_apt_is_killed_with_the_script_and_the_advice_is_followed(held: Machine) -> None:
+    held.sh("pkill -KILL --full 'user-data/[b]ootstrap.py'; pkill -KILL --exact 'apt-get|dpkg'")
+    held.sh(f"touch {GO_ON}")
+    held.sh(wait_for(held, "engine", "blocked")["fix"], timeout_s=180)
+    cluster.wait_ready([held])
+    assert held.sh("dpkg --audit") == ""
 
 
 def test_a_machine_that_has_no_directory_for_state_yet(lab: Lab, data: dict[str, Any]) -> None:

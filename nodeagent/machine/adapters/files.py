@@ -21,7 +21,7 @@ import os
 import shutil
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from nodeagent.errors import HostError
@@ -193,6 +193,11 @@ class LocalFiles:
                 return not _can_lock(descriptor, fcntl.LOCK_SH)
             finally:
                 os.close(descriptor)
+
+    def watch_lock(self, path: Path, wake: Callable[[], None]) -> None:
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+            wake()
 
 
 def _can_lock(descriptor: int, kind: int) -> bool:

@@ -161,6 +161,15 @@ def test_again_it_adds_what_is_new_as_the_cluster_says() -> None:
     assert "mkdir" not in [word for _, word in lab.shell.commands]
 
 
+def test_again_it_finishes_where_apt_has_failed() -> None:
+    lab = rig()
+    lab.run()
+    lab.shell.remotes["203.0.113.2"].about["lacks_packages"] = True
+    lab.shell.commands.clear()
+    lab.run()
+    assert [machine for machine, word in lab.shell.commands if word == "!"] == ["203.0.113.2"]
+
+
 @pytest.mark.parametrize(
     "text", ["engine:\n  log: {max_file: 3}", '{"engine": {"log": {"max_file": 3}}}']
 )

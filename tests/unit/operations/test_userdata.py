@@ -482,66 +482,107 @@ def test_secrets_stay_for_the_next_try_when_installing_fails(staged: Path) -> No
     assert staged.exists()
 
 
-# Stands in for apt-get, dpkg and dpkg-query: notes how it was called.
+# Stands in for apt-get, dpkg and dpkg-query: notes how it was called, but for apt's options.
 APT = """\
 #!/bin/sh
-echo "$(basename "$0") $*" >> "$(dirname "$0")/asked"
-case "$(basename "$0") $*" in
-    dpkg-query*) cat "$(dirname "$0")/status" ;;
-esac
+here=$(dirname "$0")
+name=$(basename "$0")
+[ $name != dpkg-query ] || exec cat "$here/status"
+echo "${SYSTEMD_OFFLINE:+offline }$name $*" | sed 's/ -o [^ ]*//g; s/ ?.*/ ?/' >> "$here/asked"
+case $name/$* in apt-get/*" install "*) . "$here/at-install" ;; esac
 """
 INSTALLED = [
-    "apt-get -q -o APT::Update::Error-Mode=any update",
+    "apt-get -q update",
     "dpkg --configure -a",
-    "apt-get -q -y -o DPkg::Lock::Timeout=300 -o Acquire::Retries=8 install docker.io",
+    "offline apt-get -q -y install docker.io --no-install-recommends ?",
+    "systemctl daemon-reload",
 ]
 
 
-@pytest.mark.parametrize(
-    ("status", "has_engine", "has_snap", "asked"),
-    [
-        pytest.param("", False, False, INSTALLED, id="a-plain-image"),
-        pytest.param("", True, False, [], id="somebody-elses-engine"),
-        pytest.param("", False, True, [], id="the-docker-snap"),
-        pytest.param("installed", True, False, [], id="the-distributions-engine"),
-        pytest.param("half-configured", True, False, INSTALLED, id="power-was-lost-while-it-came"),
-    ],
-)
-def test_a_machine_without_an_engine_gets_its_distributions(
-    status: str, has_engine: bool, has_snap: bool, asked: list[str], tmp_path: Path
-) -> None:
+def bootstrap_with_apt(
+    tmp_path: Path, status: str = "", has: tuple[str, ...] = (), at_install: str = "", **config: str
+) -> tuple[subprocess.CompletedProcess[str], list[str]]:
+    """Run the script on a machine that `has` these programs; also returns what apt was asked."""
     programs = tmp_path / "bin"
+    shutil.rmtree(programs, ignore_errors=True)
     programs.mkdir()
-    for name in ("apt-get", "dpkg", "dpkg-query", *(["dockerd"] if has_engine else [])):
+    for name in ("apt-get", "dpkg", "dpkg-query", "systemctl", *has):
         (programs / name).write_text(APT)
         (programs / name).chmod(0o755)
-    for name in ("cat", "basename", "dirname", "sh", "timeout"):
+    for name in ("cat", "basename", "dirname", "sh", "timeout", "env", "sed", "flock", "sleep"):
         (programs / name).symlink_to(shutil.which(name) or name)
-    (programs / "status").write_text(status)
-    config = tmp_path / "bootstrap.json"
-    config.write_text(
-        json.dumps(
-            {
-                **{"program": str(tmp_path / "opt"), "spec": "x", "engine": "docker.io"},
-                "root": str(tmp_path),
-            }
-        )
-    )
-    units = tmp_path / "etc/systemd/system"
-    units.mkdir(parents=True)
-    if has_snap:
-        (units / "snap.docker.dockerd.service").write_text("[Service]")
+    for name, text in {"status": status, "at-install": at_install, "asked": ""}.items():
+        (programs / name).write_text(text)
+    usual = {"program": str(tmp_path / "opt"), "spec": "x", "engine": "docker.io"}
+    file = tmp_path / "bootstrap.json"
+    file.write_text(json.dumps({**usual, "root": str(tmp_path), **config}))
     done = subprocess.run(
-        [sys.executable, str(BOOTSTRAP), str(config)],
+        [sys.executable, str(BOOTSTRAP), str(file)],
         capture_output=True,
         text=True,
         timeout=60,
         env={"PATH": str(programs)},
     )
+    return done, (programs / "asked").read_text().splitlines()
+
+
+@pytest.mark.parametrize(
+    ("status", "has", "has_snap", "asked"),
+    [
+        pytest.param("", (), False, INSTALLED, id="a-plain-image"),
+        pytest.param("", ("dockerd",), False, [], id="somebody-elses-engine"),
+        pytest.param("", (), True, [], id="the-docker-snap"),
+        pytest.param("installed", ("dockerd",), False, [], id="the-distributions-engine"),
+        pytest.param("unpacked", ("dockerd",), False, INSTALLED, id="power-was-lost-while-it-came"),
+    ],
+)
+def test_a_machine_without_an_engine_gets_its_distributions(
+    status: str, has: tuple[str, ...], has_snap: bool, asked: list[str], tmp_path: Path
+) -> None:
+    units = tmp_path / "etc/systemd/system"
+    units.mkdir(parents=True)
+    if has_snap:
+        (units / "snap.docker.dockerd.service").write_text("[Service]")
+    done, calls = bootstrap_with_apt(tmp_path, status, has)
     assert "has no" in done.stderr, "no program was baked in"
-    log = programs / "asked"
-    calls = log.read_text().splitlines() if log.exists() else []
-    assert [line for line in calls if not line.startswith("dpkg-query")] == asked
+    assert calls == asked
+
+
+def bake(tmp_path: Path, script: str) -> None:
+    launcher = tmp_path / "opt/nodeagent"
+    launcher.parent.mkdir()
+    launcher.write_text(f"#!/bin/sh\n{script}\n")
+    launcher.chmod(0o755)
+
+
+def test_the_agent_is_installed_while_apt_works_and_is_told_so(tmp_path: Path) -> None:
+    pending, installed = tmp_path / "opt" / paths.PACKAGES_PENDING.name, tmp_path / "installed"
+    bake(tmp_path, f"! flock --shared --nonblock {pending} sleep 0 && : >{installed}")
+    after_it = f"until [ -e {installed} ]; do sleep 0.05; done"
+    done, calls = bootstrap_with_apt(tmp_path, at_install=after_it, nft="nftables", with_engine="a")
+    assert done.returncode == 0, done.stderr
+    assert calls == [line.replace("docker.io", "docker.io a nftables") for line in INSTALLED]
+    assert not pending.exists()
+
+
+def test_what_is_recommended_and_cannot_be_had_is_left_to_apt(tmp_path: Path) -> None:
+    bake(tmp_path, "")
+    done, calls = bootstrap_with_apt(tmp_path, at_install="case $* in *--no-*) exit 100; esac")
+    assert done.returncode == 0, done.stderr
+    assert calls[-2] == "offline apt-get -q -y install docker.io"
+
+
+def test_where_apt_fails_the_agent_knows_until_the_script_has_succeeded(tmp_path: Path) -> None:
+    pending, script = tmp_path / "opt" / paths.PACKAGES_PENDING.name, tmp_path / "script"
+    script.touch()
+    bake(tmp_path, "")
+    done, _ = bootstrap_with_apt(tmp_path, at_install="exit 100", script=str(script))
+    assert (done.returncode, pending.exists(), script.exists()) == (1, True, True)
+    assert "could not install docker.io: exit status 100" in done.stderr
+    # Its owner has installed an Engine of his own meanwhile.
+    done, calls = bootstrap_with_apt(tmp_path, has=("dockerd",), script=str(script))
+    assert (done.returncode, pending.exists(), script.exists()) == (0, False, False)
+    assert calls == ["dpkg --configure -a"]
 
 
 def test_a_baked_program_is_used_as_it_is(tmp_path: Path) -> None:
@@ -596,7 +637,7 @@ def locked_apt(directory: Path) -> Path:
     log = directory / "told"
     for name, text in {
         "apt-get": f'echo "$@" >> {log}; [ "$(grep -c update {log})" -gt 1 ]',
-        "sleep": "exit 0",
+        **dict.fromkeys(("sleep", "dpkg", "systemctl"), "exit 0"),
     }.items():
         (directory / name).write_text(f"#!/bin/sh\n{text}\n")
         (directory / name).chmod(0o755)

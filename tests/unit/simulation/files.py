@@ -151,6 +151,9 @@ class FakeFiles:
     def is_held(self, path: Path) -> bool:
         return path in self.held
 
+    def watch_lock(self, path: Path, wake: Callable[[], None]) -> None:
+        pass
+
     def enter(self, root: Path) -> None:
         if not self._is_directory(root):
             raise HostError("look into", root, "No such file or directory")

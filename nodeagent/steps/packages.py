@@ -1,0 +1,55 @@
+"""Steps that wait for the packages of a new machine.
+
+User-data's script installs the agent while apt installs the Engine (data/cloud-init/bootstrap.py).
+Keys, Consul, its election and a worker's admission need no Engine, and go ahead. The script keeps a
+file locked meanwhile, and removes it when apt has succeeded. So after a power cut no Engine is
+started that is only half there.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from nodeagent import paths
+from nodeagent.converge.plan import Plan, Step, block, done, wait
+from nodeagent.machine.protocols import Files, Host, glance
+from nodeagent.spec.spec import Spec
+
+
+def obstacle(files: Files) -> Plan | None:
+    """Return what a step says whose packages are not all there yet; None once they are."""
+    is_at_work = files.is_held(paths.PACKAGES_PENDING)
+    if not files.exists(paths.PACKAGES_PENDING):
+        return None
+    has_cloud_init = files.exists(paths.CLOUD_INIT_ENABLED)
+    is_still_to_run = has_cloud_init and not files.exists(paths.CLOUD_INIT_RESULT)
+    if is_at_work or is_still_to_run:
+        return wait("apt to install this machine's packages")
+    return block(
+        "apt has not finished installing this machine's packages",
+        fix=f"sh {paths.CLOUD_INIT_SCRIPT}",
+    )
+
+
+def after_packages(step: Step) -> Step:
+    """Return a step that looks at nothing and changes nothing until the packages are there."""
+
+    def observe(spec: Spec, host: Host) -> tuple[Plan | None, Any]:
+        unfinished = obstacle(host.files)
+        if unfinished is not None:
+            return unfinished, None
+        # A glance of its own: apt may have ended since this round first looked at the units.
+        return None, step.observe(spec, glance(host))
+
+    def diff(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
+        unfinished, own_state = state
+        return unfinished or step.diff(spec, own_state)
+
+    def undo(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
+        unfinished, own_state = state
+        if unfinished is not None or step.undo is None:
+            return done("nothing was changed")
+        return step.undo(spec, own_state)
+
+    return replace(step, observe=observe, diff=diff, undo=undo if step.undo else None)
