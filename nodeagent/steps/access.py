@@ -16,7 +16,6 @@ REQUEST`. A generation is named after the seed of its tokens.
 
 from __future__ import annotations
 
-import re
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -51,10 +50,11 @@ from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import Spec
 from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
+from nodeagent.steps import token_requests
 from nodeagent.steps.classic import membership, port
-from nodeagent.steps.identity import NODE_NAME
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.secrets import LoadedSecrets, read
+from nodeagent.steps.token_requests import ReceivedRequest
 
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"  # the token of whoever shows none
 MANAGEMENT = "global-management"  # Consul's own policy, which allows everything
@@ -283,17 +283,6 @@ def living_member(members: Iterable[Member], name: str) -> Member | None:
 
 
 @dataclass(frozen=True)
-class ReceivedRequest:
-    """A worker's request for a token that is not granted yet, as a server finds it in Consul."""
-
-    node: str  # a living member of this name asks, or somebody in its name
-    key: str
-    index: int  # of the entry, with which it is answered by compare-and-set
-    content: Request
-    made_up: Secret | None  # what was sealed; None if it was for another cluster's servers
-
-
-@dataclass(frozen=True)
 class AccessState:
     """This node's secrets and tokens, and what Consul holds of the cluster's."""
 
@@ -308,7 +297,7 @@ class AccessState:
     # Read on a server alone:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
-    requests: tuple[ReceivedRequest, ...] = ()
+    requests: token_requests.Requests = token_requests.Requests()
 
 
 def observe(spec: Spec, host: Host) -> AccessState:
@@ -348,46 +337,8 @@ def observe(spec: Spec, host: Host) -> AccessState:
     if not isinstance(loaded.secrets, ServerSecrets):
         return state
     members = host.consul.members()
-    requests = _requests(spec, host, loaded.secrets, entries, members)
-    return replace(
-        state,
-        members=members,
-        tokens=tokens,
-        requests=tuple(requests),
-    )
-
-
-def _requests(
-    spec: Spec,
-    host: Host,
-    server_secrets: ServerSecrets,
-    entries: Entries,
-    members: Iterable[Member],
-) -> Iterator[ReceivedRequest]:
-    """Unseal the requests of living members that are not granted yet.
-
-    Anybody can write there, under any name and as often as he likes: what is no member's costs
-    neither time nor lines in the log.
-    """
-    living_nodes = {member.name for member in members if member.alive}
-    for key, entry in entries.items():
-        path = key[len(spec.key_prefix) :]
-        match = re.fullmatch(r"enrol/([^/]+)|nodes/([^/]+)/token", path)
-        if match is None:
-            continue
-        node = match[1] or match[2]
-        if node not in living_nodes or not re.fullmatch(NODE_NAME, node):
-            continue
-        content = Request.parse(entry.value)
-        if content is None or content.answer == ADMITTED:
-            continue
-        yield ReceivedRequest(
-            node=node,
-            key=key,
-            index=entry.index,
-            content=content,
-            made_up=secrets.unseal(server_secrets, content.sealed, host.pki),
-        )
+    requests = token_requests.observe(spec, host, loaded.secrets, entries, members)
+    return replace(state, members=members, tokens=tokens, requests=requests)
 
 
 def _published_key(spec: Spec) -> str:
@@ -450,7 +401,8 @@ def diff(spec: Spec, state: AccessState) -> Plan:
         return done("this node has its own token in Consul")
     worker_tokens = [token for token in state.tokens.values() if holder(token)]
     count = len(worker_tokens)
-    return done(f"servers may do everything in Consul; workers with a token: {count}")
+    summary = f"servers may do everything in Consul; workers with a token: {count}"
+    return done(summary, is_pending=state.requests.are_left_to_leader)
 
 
 def _is_admitted(own_tokens: NodeTokens, worker_secrets: WorkerSecrets) -> bool:
@@ -516,6 +468,7 @@ def _serve(
     own_key = keys.server(state.node)
     if own_key not in state.entries:
         yield UpdateRecord(own_key, state.node, 0, "reserve this server's name")
+    yield from state.requests.notes
     yield from _answers(spec, state, keys)
     yield from _rights_for_containers(spec, state.tokens)
     entry = state.entries.get(keys.for_workers, ABSENT)
@@ -528,7 +481,7 @@ def _serve(
 def _answers(spec: Spec, state: AccessState, keys: Keys) -> Iterator[Change]:
     """Answer each request: with a token and its policy, or with why there is none."""
     holders = {holder(token) for token in state.tokens.values()}
-    for request in state.requests:
+    for request in state.requests.to_answer:
         node = request.node
         name = f"{OURS} {request.content.generation} node {node}"
         description = f"{name} {request.content.id}"

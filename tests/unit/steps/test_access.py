@@ -21,7 +21,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
-from nodeagent.steps import STEPS, access, kv_keys, swarm_record
+from nodeagent.steps import STEPS, access, kv_keys, swarm_record, token_requests
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
     NOW,
@@ -361,6 +361,25 @@ def test_several_servers_admit_a_node_once() -> None:
     assert plan(server(world)) == [
         "done servers may do everything in Consul; workers with a token: 2"
     ]
+
+
+def test_a_request_is_left_to_consuls_leader_but_not_for_long() -> None:
+    world = World()
+    for number in (1, 2, 3):
+        world.machine(make_spec(), f"10.10.0.1{number}")
+    converge(world)
+    leader_address = server(world).consul.leader().partition(":")[0]
+    leader, follower, _ = sorted(
+        world.machines.values(), key=lambda machine: machine.address != leader_address
+    )
+    a_living_member(world)
+    assert plan(leader)[-1] == "do admit worker22"
+    left = cycle(follower)
+    assert (left.is_ready, left.is_pending) == (True, True)
+    assert "do admit worker22" not in plan(follower)
+    follower.host.clock.wait(token_requests.LEADER_FIRST_S)
+    ask(world, "server11")  # a later one does not put it off
+    assert "do admit worker22" in plan(follower)
 
 
 # -- newer secrets

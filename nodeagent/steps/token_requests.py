@@ -1,0 +1,98 @@
+"""Workers' requests for a token, as a server finds them in Consul; `access.py` answers them.
+
+Any server can. But to unseal one takes a process with keys, and servers that make the same token at
+once fail in turn. So the others leave a new request to Consul's leader for a moment.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+
+from nodeagent import paths
+from nodeagent.converge.changes import WriteFile
+from nodeagent.errors import Secret
+from nodeagent.machine.model import Entries, Member
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import secrets
+from nodeagent.spec.address import address_of
+from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec.spec import Spec
+from nodeagent.spec.worker_requests import ADMITTED, Request
+from nodeagent.steps.identity import NODE_NAME
+from nodeagent.steps.patience import noted_s
+
+LEADER_FIRST_S = 2.0  # its agent may be stopped or paused
+
+
+@dataclass(frozen=True)
+class ReceivedRequest:
+    """A worker's request for a token that is not granted yet, as a server finds it in Consul."""
+
+    node: str  # a living member of this name asks, or somebody in its name
+    key: str
+    index: int  # of the entry, with which it is answered by compare-and-set
+    content: Request
+    made_up: Secret | None = None  # what was sealed; None if it was for another cluster's servers
+
+
+@dataclass(frozen=True)
+class Requests:
+    """What this server is to do about them now."""
+
+    to_answer: tuple[ReceivedRequest, ...] = ()
+    are_left_to_leader: bool = False  # the new ones
+    notes: tuple[WriteFile, ...] = ()  # of since when
+
+
+def observe(
+    spec: Spec, host: Host, own: ServerSecrets, entries: Entries, members: Iterable[Member]
+) -> Requests:
+    """Unseal the requests that are this server's to answer."""
+    found = list(_of_living_members(spec, entries, members))
+    new = [request for request in found if not request.content.answer]
+    requests = _turn(spec, host, new) if new else Requests()
+    if requests.are_left_to_leader:
+        found = [request for request in found if request.content.answer]
+    unsealed = [
+        replace(request, made_up=secrets.unseal(own, request.content.sealed, host.pki))
+        for request in found
+    ]
+    return replace(requests, to_answer=tuple(unsealed))
+
+
+def _turn(spec: Spec, host: Host, new: Iterable[ReceivedRequest]) -> Requests:
+    """Leave these to the leader until the oldest is overdue: no later one puts that off."""
+    if host.consul.leader().partition(":")[0] == address_of(spec, host):
+        return Requests()
+    oldest = min(request.index for request in new)
+    now_s = host.clock.monotonic()
+    note = host.files.read(paths.REQUEST_SEEN) or ""
+    since_s = noted_s(note)
+    if since_s is None or not note.endswith(f" {oldest}"):
+        write = WriteFile(paths.REQUEST_SEEN, f"{now_s:.3f} {oldest}", 0o600)
+        return Requests(are_left_to_leader=True, notes=(write,))
+    return Requests(are_left_to_leader=now_s - since_s < LEADER_FIRST_S)
+
+
+def _of_living_members(
+    spec: Spec, entries: Entries, members: Iterable[Member]
+) -> Iterator[ReceivedRequest]:
+    """Yield the requests that are not granted yet.
+
+    Anybody can write there, under any name and as often as he likes: what is no member's costs
+    neither time nor lines in the log.
+    """
+    living_nodes = {member.name for member in members if member.alive}
+    for key, entry in entries.items():
+        path = key[len(spec.key_prefix) :]
+        match = re.fullmatch(r"enrol/([^/]+)|nodes/([^/]+)/token", path)
+        if match is None:
+            continue
+        node = match[1] or match[2]
+        if node not in living_nodes or not re.fullmatch(NODE_NAME, node):
+            continue
+        content = Request.parse(entry.value)
+        if content is not None and content.answer != ADMITTED:
+            yield ReceivedRequest(node, key, entry.index, content)
