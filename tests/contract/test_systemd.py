@@ -259,38 +259,58 @@ sys.path.insert(0, "/root/contract")
 from nodeagent.machine.adapters import systemd
 systemd.WATCH_PAUSE_S = 0.1
 stop = threading.Event()
-print("watching", flush=True)
+sys.addaudithook(lambda event, _: event == "subprocess.Popen" and print("asks", flush=True))
 systemd.SystemdManager().watch("runs.service", stop.set, stop)
 print("woken", flush=True)
 """
 
 
+STARTS = """[Service]
+Type=notify
+NotifyAccess=all
+ExecStart=sh -c 'until [ -e /run/go ]; do sleep 0.1; done; systemd-notify --ready; exec sleep 1d'
+"""
+
+
 @pytest.mark.lab
 @needs_root
-def test_a_watch_wakes_when_the_main_process_ends(machines: tuple[Machine, Machine]) -> None:
+@pytest.mark.parametrize(
+    ("unit", "event"),
+    [
+        pytest.param(RUNS, "systemctl kill --signal=KILL runs", id="ends"),
+        pytest.param(STARTS, "touch /run/go", id="has-started"),
+    ],
+)
+def test_a_watch_wakes_when_the_main_process(
+    machines: tuple[Machine, Machine], unit: str, event: str
+) -> None:
     machine, _ = machines
     source = Path(__file__).parents[2] / "nodeagent"
     adapters = tuple(f"adapters/{name}" for name in ("__init__", "program", "signs", "systemd"))
     parts = (f"machine/{name}" for name in ("__init__", "model", *adapters))
     for part in ("__init__", "errors", "paths", *parts):
         machine.write(f"/root/contract/nodeagent/{part}.py", (source / f"{part}.py").read_text())
-    machine.write("/etc/systemd/system/runs.service", RUNS)
+    machine.write("/etc/systemd/system/runs.service", unit)
     machine.write("/root/contract/watch.py", WATCH)
     machine.write("/root/contract/sdnotify.py", Path(sdnotify.__file__).read_text())
-    machine.sh("systemctl daemon-reload; systemctl start runs")
-    machine.sh("systemd-run --quiet --unit=watch python3 /root/contract/watch.py")
+    machine.sh("systemctl daemon-reload; systemctl stop runs; systemctl start --no-block runs")
+    output = "--property=StandardOutput=truncate:/run/said"
+    machine.sh(f"systemd-run --quiet --unit=watch {output} python3 /root/contract/watch.py")
 
     def said() -> str:
-        return machine.sh("journalctl -b -q -o cat _SYSTEMD_UNIT=watch.service")
+        return machine.sh("cat /run/said", check=False)
 
-    wait_until(lambda: "watching" in said(), SETTLE_S, "the watch to begin")
-    watch = "$(systemctl show --value --property=MainPID watch)"
-    wait_until(
-        lambda: "pidfd" in machine.sh(f"ls -l /proc/{watch}/fd"), SETTLE_S, "it to hold the process"
-    )
+    def is_at_work() -> bool:
+        if unit == STARTS:
+            return said().count("asks") > 2
+        pid = "$(systemctl show --value --property=MainPID watch)"
+        return "pidfd" in machine.sh(f"ls -l /proc/{pid}/fd")
+
+    wait_until(is_at_work, SETTLE_S, "the watch to begin")
     assert "woken" not in said()
-    machine.sh("systemctl kill --signal=KILL runs")
+    machine.sh(event)
     wait_until(lambda: "woken" in said(), SETTLE_S, "the watch to wake")
+    machine.sh("systemctl stop runs watch || :; rm -f /run/go /run/said")
 
 
 @pytest.mark.parametrize("kind", ["path", "abstract"])

@@ -30,6 +30,7 @@ from nodeagent.machine.adapters.signs import Remembered
 from nodeagent.machine.model import Mount, Unit, Word
 
 WATCH_PAUSE_S = 5  # before looking again for the main process of a unit that has none
+STARTING_PAUSE_S = 0.3  # between two looks at a unit that starts, for START_TIMEOUT_S at most
 START_TIMEOUT_S = 50  # below the watchdog's 60 s: a unit that takes longer is asked for again
 PROPERTIES = (
     "LoadState",
@@ -205,7 +206,7 @@ class SystemdManager:
         run(*command)
 
     def watch(self, name: str, wake: Callable[[], None], stop: threading.Event) -> None:
-        """Call `wake` when the unit's main process has ended, and go on with the next one.
+        """Call `wake` when the unit's main process has finished starting or has ended.
 
         The process is watched by a pidfd. An open stream of the Engine's events would hold up its
         end: dockerd 26.1 gives open HTTP requests 5 s.
@@ -213,8 +214,10 @@ class SystemdManager:
         while not stop.is_set():
             # A unit that is away or ends at this moment is looked at again after the pause.
             with contextlib.suppress(HostError, OSError, ValueError):
-                pid = _main_pid(name)
+                pid = int(_property(name, "MainPID"))
                 if pid:
+                    if _wait_for_start(name, stop):
+                        wake()
                     _wait_for_end(pid, stop)
                     wake()
             stop.wait(WATCH_PAUSE_S)
@@ -347,10 +350,16 @@ def _forget_failure(name: str) -> None:
         run("systemctl", "reset-failed", "--", name)
 
 
-def _main_pid(name: str) -> int:
-    """Return the id of a unit's main process; 0 if it has none."""
-    shown = run("systemctl", "show", "--value", "--property=MainPID", "--", name)
-    return int(shown)
+def _property(name: str, key: str) -> str:
+    return run("systemctl", "show", "--value", f"--property={key}", "--", name).strip()
+
+
+def _wait_for_start(name: str, stop: threading.Event) -> bool:
+    """Return once a unit is no longer starting, and whether it was; there is no sign of that."""
+    for looks in range(int(START_TIMEOUT_S / STARTING_PAUSE_S)):
+        if _property(name, "ActiveState") != "activating" or stop.wait(STARTING_PAUSE_S):
+            return looks > 0
+    return True
 
 
 def _wait_for_end(pid: int, stop: threading.Event) -> None:
