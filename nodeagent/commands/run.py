@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -17,21 +18,21 @@ from typing import TYPE_CHECKING, Any
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
 from nodeagent.commands.diagnose import cause_of_trouble
-from nodeagent.commands.node import look_at_steps, make_loop, need_root
+from nodeagent.commands.node import is_final, look_at_steps, make_loop, need_root
 from nodeagent.commands.plan import look_ahead
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine import json_text
 
 if TYPE_CHECKING:
     from nodeagent.agent.sharing import Listens
+    from nodeagent.converge.cycle import Cycle
     from nodeagent.discovery.edge import Relay
     from nodeagent.discovery.everywhere import Publisher
     from nodeagent.discovery.registrar import Registrar
     from nodeagent.machine.protocols import Files
-    from nodeagent.spec.spec import Spec
 
-# For so long at most, the first round has the processor to itself: a new node waits for it.
-FIRST_ROUND_S = 10.0
+# For so long at most, the way to a ready node has the processor to itself.
+HEAD_START_S = 5.0
 
 
 def add_to(verbs: Any) -> None:
@@ -88,16 +89,21 @@ def _dns_relay(files: Files) -> Relay:
     return DnsRelay(consul)
 
 
-def _after_first_round(begin: Callable[[], None]) -> Callable[[Spec], None]:
-    """Call `begin` once the loop has called what this returns, or after FIRST_ROUND_S."""
+def _once_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
+    """Call `begin` once the node is ready, or after HEAD_START_S; return the loop's `until`."""
     is_over = threading.Event()
 
     def wait_and_begin() -> None:
-        is_over.wait(FIRST_ROUND_S)
+        is_over.wait(HEAD_START_S)
         begin()
 
+    def never(cycle: Cycle) -> bool:
+        if is_final(cycle):
+            is_over.set()
+        return False
+
     threading.Thread(target=wait_and_begin, daemon=True).start()
-    return lambda _spec: is_over.set()
+    return never
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -107,6 +113,7 @@ def run(arguments: argparse.Namespace) -> int:
     then stays failed (RestartPreventExitStatus=), for only an edit helps.
     """
     need_root("run")
+    gc.disable()  # what is imported stays, and to search it for garbage takes a tenth of the time
     from nodeagent.machine.adapters import ahead, openssl
 
     openssl.leave_out()  # before anything imports it
@@ -147,7 +154,6 @@ def run(arguments: argparse.Namespace) -> int:
             host.clock.wake()  # nobody has watched until now
 
         loop.followers = (
-            _after_first_round(run_beside),
             lambda _spec: files_for_others.settle(),
             registrar.follow,
             publisher.follow,
@@ -158,5 +164,6 @@ def run(arguments: argparse.Namespace) -> int:
         with contextlib.suppress(HostError):  # its disk is full: the commands look for themselves
             steps_socket.serve(paths.STEPS_SOCKET, look_at_steps)
             steps_socket.serve(paths.PLAN_SOCKET, look_ahead)
-        loop.run(until=lambda _cycle: False)
+        gc.enable()
+        loop.run(until=_once_ready(run_beside))
     return Exit.OK

@@ -23,11 +23,14 @@ from typing import Literal
 from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, WriteFile, WriteSecret
 from nodeagent.converge.cluster_changes import (
+    AskServers,
     IssueCertificate,
     MakeNodeToken,
+    PublishSwarm,
     PutPolicy,
     PutToken,
     Register,
+    ReleaseLock,
 )
 from nodeagent.converge.plan import Plan, Step
 from nodeagent.errors import HostError, without_tokens
@@ -44,7 +47,7 @@ MOST_CHARACTERS = 200
 LONGEST_SENTENCE = 2000
 
 # These touch files and Consul alone: units, addresses, routing rules and the Engine stay as they
-# were observed, and need not be asked again.
+# were observed, and need not be asked again. Not so `TakeLock`: who has a lock looks anew.
 _LEAVE_DAEMONS_ALONE = (
     WriteFile,
     WriteSecret,
@@ -54,6 +57,9 @@ _LEAVE_DAEMONS_ALONE = (
     PutPolicy,
     PutToken,
     Register,
+    AskServers,
+    PublishSwarm,
+    ReleaseLock,
 )
 
 State = Literal[

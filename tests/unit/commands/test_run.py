@@ -1,4 +1,4 @@
-"""What goes on beside the agent's loop leaves the first round alone."""
+"""What goes on beside the agent's loop leaves the way to a ready node alone."""
 
 from __future__ import annotations
 
@@ -7,21 +7,26 @@ import threading
 import pytest
 
 from nodeagent.commands import run
-from tests.unit.fakes import make_spec
+from nodeagent.converge.cycle import Cycle, State, StepResult
 
 LONG_S = 30.0  # for what takes a moment
 
 
-def test_it_begins_after_the_first_round() -> None:
+@pytest.mark.parametrize("state", ["done", "blocked"])
+def test_it_begins_once_the_node_gets_no_further(
+    state: State, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run, "HEAD_START_S", 2 * LONG_S)
     begun = threading.Event()
-    follow = run._after_first_round(begun.set)
+    until = run._once_ready(begun.set)
+    assert not until(Cycle((StepResult("quorum", "waiting", "a leader"),)))
     assert not begun.wait(0.1)
-    follow(make_spec("worker"))
+    assert not until(Cycle((StepResult("quorum", state, ""),))), "the agent never ends"
     assert begun.wait(LONG_S)
 
 
 def test_it_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "FIRST_ROUND_S", 0.01)
+    monkeypatch.setattr(run, "HEAD_START_S", 0.01)
     begun = threading.Event()
-    run._after_first_round(begun.set)
+    run._once_ready(begun.set)
     assert begun.wait(LONG_S)
