@@ -50,7 +50,7 @@ test-full: lint  ## every test there is: five hours
 vm: venv  ## the tests on virtual machines: a kernel, GRUB and cloud-init as on a droplet (needs root)
 	$(BIN)/pytest tests/lab/test_droplet.py
 
-bench: venv  ## measure: docs/bench.md (needs root; 40 minutes, or less: make bench PARTS=native)
+bench: venv  ## measure: docs/bench.md (needs root; 2 hours, or less: make bench PARTS=native)
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(OLD),--old $(OLD))
 
 tried: venv  ## docs/tried.md: each kind of machine as a node (needs root; see tests/lab/versions.py)

@@ -19,8 +19,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tests.lab import classic, cluster, fleet, images, load, native, releases, thousand
+from tests.lab import classic, cluster, first_boot, fleet, images, load, native, releases, thousand
 from tests.lab.conftest import TESTS
+from tests.lab.droplet import Region
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.measured import Table, save
@@ -32,6 +33,7 @@ VERBS = ("--help", "status", "plan", "diagnose")
 BACK_S = 240  # the time-out of a cluster's return after reboots and power cuts
 ALL_BACK_S = 1200  # of a whole fleet
 CONTAINERS = 200
+FRESH_ROUNDS = 3  # in each round: a new cluster takes little time, and its election varies much
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,8 @@ class Options:
     joiners: Sequence[int]
     workers: Sequence[int]  # that three servers look after
     old: str = ""  # the commit whose release the machines have; "" for that of this tree
+    against: str = ""  # the commit that this run compares with
+    boots: int = 1  # rounds of the part `boot`
 
     def column(self, name: str) -> str:
         """The heading of what is measured, with the release if that is an old one."""
@@ -79,22 +83,38 @@ def measure_way(way: Way, machines: Sequence[Machine]) -> Iterator[tuple[str, fl
     Yields what happened, and how many seconds later the cluster was ready.
     """
     *servers, worker = machines
-    way.reset(machines)
-    yield "a fresh cluster of 3 servers", way.start_s(servers, len(servers))
-    yield "a worker joins it", way.start_s([worker], len(machines))
-    one_server = [servers[1]]
-    for event, restarted, restart in (
-        ("a server reboots", one_server, reboot),
-        ("all reboot", machines, reboot),
-        ("a server loses power: from power-on", one_server, cut_power),
-        ("all lose power: from power-on", machines, cut_power),
+    for _ in range(FRESH_ROUNDS):
+        way.reset(machines)
+        yield "a fresh cluster of 3 servers", way.start_s(servers, len(servers))
+        yield "a worker joins it", way.start_s([worker], len(machines))
+    for event, choose, restart in (
+        ("a server reboots", follower, reboot),
+        ("all reboot", list, reboot),
+        ("a server loses power", follower, cut_power),
+        ("the Swarm's leader loses power", leader, cut_power),
+        ("all lose power", list, cut_power),
     ):
+        restarted = choose(machines)
+        if not restarted:
+            continue
         began = restart(restarted)
 
         def ready_at(restarted: Sequence[Machine] = restarted) -> float | Waiting:
             return way.ready_at(restarted, len(machines))
 
         yield event, wait_until(ready_at, BACK_S, event) - began
+
+
+def leader(machines: Sequence[Machine]) -> list[Machine]:
+    """The one that leads a native Swarm; none of a classic one."""
+    ask = "docker node inspect --format '{{.ManagerStatus.Leader}}' self 2>/dev/null || :"
+    return [machine for machine in machines if machine.sh(ask) == "true"]
+
+
+def follower(machines: Sequence[Machine]) -> list[Machine]:
+    """A server that does not."""
+    leaders = leader(machines)
+    return [machine for machine in machines[1:3] if machine not in leaders][:1]
 
 
 def reboot(machines: Sequence[Machine]) -> float:
@@ -151,17 +171,22 @@ def compare(
                 yield table
 
 
-def measure_native(machines: Sequence[Machine], options: Options) -> Iterator[Table]:
-    """Compare the agents with the quickest script that makes the same native Swarm."""
-    table = Table(
+def native_table() -> Table:
+    return Table(
         "Time to ready, native Swarm",
         "In seconds, from the start of the agents or of the hand-tuned script on machines whose "
         "Engines run and have all images; from the command to reboot; or from power-on. The script "
-        "knows every address and token beforehand, and nothing of it is encrypted. After all have "
-        "rebooted or lost power, most of the time goes into the Swarm's own election: its managers "
-        "wait for 10 to 20 s before they begin one, and again if two begin at once.",
+        "knows every address and token beforehand, and nothing of it is encrypted. A Swarm that "
+        "has lost its leader waits for 10 to 20 s before it elects one, and again if two begin at "
+        "once.",
         "by hand",
+        has_rounds=True,
     )
+
+
+def measure_native(machines: Sequence[Machine], options: Options) -> Iterator[Table]:
+    """Compare the agents with the quickest script that makes the same native Swarm."""
+    table = native_table()
     ways = {options.column("nodeagent"): by_agents(native.forget)}
     if not options.old:
         for machine in machines:
@@ -193,6 +218,31 @@ def measure_classic(machines: Sequence[Machine], options: Options) -> Iterator[T
         "article's order": Way(classic.reset, classic.article_s, ready_at),
     }
     yield from compare(table, ways, machines, options.rounds)
+
+
+def measure_boot(lab: Lab, options: Options) -> Iterator[Table]:
+    """Boot droplets of each kind of image, with both releases in turn; draw the last round."""
+    table = Table(
+        "From power-on to the first container",
+        "In seconds, of a server and a worker in virtual machines. Their processors are emulated, "
+        "which takes about ten times as long, and the network takes no time. "
+        "[What waits for what](bench.svg).",
+        "nodeagent",
+        has_rounds=True,
+    )
+    region = Region(lab)
+    first_boots = {}
+    olds = dict.fromkeys((options.against, ""))
+    for _, kind, old in itertools.product(range(options.boots), first_boot.IMAGES, olds):
+        release = replace(options, old=old)
+        boot = first_boot.measure(kind, region, release.cluster_file(lab, **first_boot.KEYS))
+        column = release.column("nodeagent")
+        table.add(f"{kind}: ready", column, boot.ready_s)
+        table.add(f"{kind}: container", column, boot.container_s)
+        table.add(f"{kind}: starts of an Engine", column, *boot.engine_starts)
+        first_boots[kind, f"before ({old})" if old else "now"] = boot
+        first_boot.draw(first_boots)
+        yield table
 
 
 # -- at rest, and many at once
@@ -327,16 +377,25 @@ def measure_fleet(machines: Sequence[Machine], options: Options) -> Iterator[Tab
     """Have more and more workers join at once, and then cut everybody's power."""
     joining = Table(
         "Workers that join at once",
-        f"Full nodes from one image, which share the {os.cpu_count()} processors of one box: the "
-        "time until the last is ready is theirs. Below it, one value for each joiner.",
+        f"Full nodes, which share {os.cpu_count()} processors. One value for each joiner.",
         "1 worker",
     )
+    times = native_table()
     servers, workers = machines[:3], machines[3:]
+    for machine in machines:
+        native.write_floor_config(machine)
     for count in sorted({1, *options.joiners}):
         column = options.column(f"{count} worker{'s' if count > 1 else ''}")
-        for quantity, values in fleet.join(servers, workers, count).items():
+        event = f"{count} workers join at once"
+        for _ in range(options.rounds if count > 1 else 1):  # one alone is in the part `native`
+            if count > 1 and not options.old:
+                times.add(event, "by hand", fleet.join_by_hand_s(servers, workers, count))
+            seconds, usage = fleet.join(servers, workers, count)
+            if count > 1:
+                times.add(event, options.column("nodeagent"), seconds)
+        for quantity, values in usage.items():
             joining.add(quantity, column, *values)
-        yield joining
+        yield from (times, joining)
     began = cut_power(machines)
 
     def ready_at() -> float | Waiting:
@@ -425,6 +484,10 @@ def for_thousand(lab: Lab, _: Options) -> Iterator[list[Machine]]:
         yield machines
 
 
+def no_machines(lab: Lab, _: Options) -> AbstractContextManager[Lab]:
+    return contextlib.nullcontext(lab)
+
+
 @dataclass(frozen=True)
 class Part:
     """What is measured together, and on which machines.
@@ -432,9 +495,9 @@ class Part:
     `measure` yields a table whenever it has more values, so that a run that fails has saved some.
     """
 
-    booted: Callable[[Lab, Options], AbstractContextManager[list[Machine]]]
-    measure: Callable[[Sequence[Machine], Options], Iterator[Table]]
-    has_old: bool = True  # an old release can be measured the same way
+    booted: Callable[[Lab, Options], AbstractContextManager[Any]]
+    measure: Callable[[Any, Options], Iterator[Table]]  # gets what `booted` gives
+    has_old: bool = True  # it is run again for an old release
 
 
 #: Parts that follow each other and need the same machines share them.
@@ -445,6 +508,7 @@ PARTS: Mapping[str, Part] = {
     "backups": Part(native_four, measure_backups, has_old=False),
     "commands": Part(native_four, measure_commands),
     "native": Part(native_four, measure_native),
+    "boot": Part(no_machines, measure_boot, has_old=False),
     "classic": Part(classic_four, measure_classic, has_old=False),
     "fleet": Part(whole_fleet, measure_fleet),
     "thousand": Part(for_thousand, measure_thousand, has_old=False),
@@ -467,6 +531,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.bench", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
     parser.add_argument("--rounds", type=int, default=3, help="of what is timed")
+    parser.add_argument("--boots", type=int, default=2, help="rounds of the part boot")
     parser.add_argument("--rest-s", type=float, default=300, help="how long to look at rest")
     parser.add_argument(
         "--joiners", type=int, nargs="+", default=[1, 10, 30], help="workers that join at once"
@@ -480,7 +545,9 @@ def main() -> int:
     args = parser.parse_args()
     if unknown := set(args.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
-    options = Options(args.rounds, args.rest_s, args.joiners, args.workers)
+    options = Options(
+        args.rounds, args.rest_s, args.joiners, args.workers, against=args.old, boots=args.boots
+    )
     chosen = args.parts or PARTS
     try:
         with Lab(TESTS) as lab:

@@ -8,22 +8,25 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from tests.lab import cluster, host, load, native
+from tests.lab.droplet import Droplet
 from tests.lab.lab import Lab, Machine
 
 AT_ONCE = 6  # machines that boot together: more would only wait for the processors
 READY_S = 300  # the time-out of their start
 
-#: A script that makes a machine an image by packer/provision.sh, with files that the lab serves.
-_PROVISION = """
-curl -sSf -o /tmp/nodeagent.pyz {program}
-curl -sSf -o /tmp/cluster.yaml {cluster}
-sh -eu /srv/provision.sh
-"""
+
+def provisioning(machine: Machine | Droplet, data: Mapping[str, Any]) -> str:
+    """Give a machine packer/provision.sh and a cluster file; return what makes it an image."""
+    provision = cluster.PROJECT / "packer" / "provision.sh"
+    machine.write("/srv/provision.sh", provision.read_text("utf-8"))
+    machine.write("/srv/cluster.yaml", json.dumps(data))
+    fetch = f"curl -sSf -o /tmp/nodeagent.pyz {data['agent']['url']}"
+    return f"{fetch}; mv /srv/cluster.yaml /tmp; sh -eu /srv/provision.sh"
 
 
 def bake(lab: Lab, data: dict[str, Any]) -> Path:
@@ -34,18 +37,11 @@ def bake(lab: Lab, data: dict[str, Any]) -> Path:
     directory = lab.state_dir / "image"
     host.remove_tree(directory)
     directory.mkdir()
-    cluster_file = directory / "cluster.yaml"
-    cluster_file.write_text(json.dumps(data))
     machine = lab.machine("image", address="10.10.9.1")
     try:
         machine.boot()
         machine.wait_booted()
-        provision = cluster.PROJECT / "packer" / "provision.sh"
-        machine.write("/srv/provision.sh", provision.read_text("utf-8"))
-        program = data["agent"]["url"]
-        machine.sh(
-            _PROVISION.format(program=program, cluster=lab.serve(cluster_file)), timeout_s=180
-        )
+        machine.sh(provisioning(machine, data), timeout_s=180)
         machine.power_off()
         for part in ("upper", "volumes"):
             host.run("cp", "-a", machine.directory / part, directory / part, timeout_s=120)
@@ -86,12 +82,19 @@ def booted(lab: Lab, data: dict[str, Any], workers: int) -> Iterator[list[Machin
         host.remove_tree(image)
 
 
+def join_by_hand_s(servers: Sequence[Machine], workers: Sequence[Machine], count: int) -> float:
+    """The same as `join` by the hand-tuned script; returns its seconds."""
+    native.forget([*servers, *workers])
+    native.floor_s(servers)
+    return native.floor_s(workers[:count])
+
+
 def join(
     servers: Sequence[Machine], workers: Sequence[Machine], count: int
-) -> dict[str, list[float]]:
+) -> tuple[float, dict[str, list[float]]]:
     """Make a new cluster of the servers alone, and have `count` workers join it at once.
 
-    Returns a value for the whole, or for each joiner, by the names of quantities.
+    Returns the seconds until the last is ready, and by quantity a value for each joiner.
     """
     native.forget([*servers, *workers])
     native.agents_s(servers)
@@ -99,9 +102,8 @@ def join(
     seconds = native.agents_s(joiners, READY_S)
     usages = [load.used(machine) for machine in joiners]
     request_lists = [load.asked(machine) for machine in joiners]
-    return {
-        "until the last is ready, s": [seconds],
-        "processor time of an agent until then, s": [usage.cpu_s for usage in usages],
+    return seconds, {
+        "processor time of an agent until it is ready, s": [usage.cpu_s for usage in usages],
         "its requests to Consul": [usage.asked["consul"] for usage in usages],
         "its requests to both Engines": [
             usage.asked["engine"] + usage.asked["system-engine"] for usage in usages

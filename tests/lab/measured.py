@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import statistics
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,6 +27,7 @@ class Table:
     title: str
     about: str
     base: str
+    has_rounds: bool = False  # its values are of repeated trials, so a ratio has a spread
     rows: dict[str, dict[str, list[float]]] = field(default_factory=dict)
 
     def add(self, row: str, column: str, *values: float) -> None:
@@ -47,14 +49,29 @@ def merged(results: dict[str, Any], table: Table, busy: float) -> dict[str, Any]
                 "least": round(min(values), 3),
                 "most": round(max(values), 3),
                 "values": len(values),
+                "each": [round(value, 3) for value in values],
                 "when": time.strftime("%Y-%m-%d"),
                 "busy": round(busy, 1),
             }
     for columns in rows.values():
-        base_median = columns.get(table.base, {}).get("median")
+        base = columns.get(table.base, {})
+        base_median = base.get("median")
         for result in columns.values():
             result["ratio"] = round(result["median"] / base_median, 2) if base_median else None
+            if table.has_rounds and base_median:
+                result["ratios"] = likely_ratios(result["each"], base["each"])
     return {**results, table.title: {"about": table.about, "base": table.base, "rows": rows}}
+
+
+def likely_ratios(values: Sequence[float], base: Sequence[float]) -> list[float]:
+    """Between which two the ratio of the medians lies in nine of ten draws from these values."""
+    draw = random.Random(0).choices
+    ratios = [
+        statistics.median(draw(values, k=len(values))) / statistics.median(draw(base, k=len(base)))
+        for _ in range(2000)
+    ]
+    low, *_, high = statistics.quantiles(ratios, n=20)
+    return [round(low, 2), round(high, 2)]
 
 
 def save(table: Table, busy: float) -> None:
@@ -72,7 +89,8 @@ def markdown(results: Mapping[str, Any]) -> str:
         "",
         "Written by `make bench`, with [the same as JSON](bench.json). Each cell has the median, "
         "then in brackets the least and the most, then how many times as much it is as the column "
-        "in italics. The load is how many other programs wanted the box's "
+        "in italics, with what nine of ten draws from the rounds give (bootstrap). The load is "
+        "how many other programs wanted the box's "
         f"{os.cpu_count()} processors beforehand: seconds suffer from it, ratios less, counts "
         "hardly.",
     ]
@@ -99,4 +117,6 @@ def cell(result: Mapping[str, Any] | None, is_base: bool) -> str:
     median, least, most = (f"{result[key]:.3g}" for key in ("median", "least", "most"))
     spread = f" ({least} to {most})" if least != most else ""
     ratio = "" if is_base or result["ratio"] is None else f", {result['ratio']:.2g} times"
+    if ratio and result.get("ratios") and result["values"] > 1:
+        ratio += " ({:.2g} to {:.2g})".format(*result["ratios"])
     return f"{median}{spread}{ratio}"

@@ -43,7 +43,7 @@ systemctl disable --quiet --now {paths.CONSUL_UNIT} 2>/dev/null || true
 systemctl reset-failed {paths.CONSUL_UNIT} 2>/dev/null || true
 systemctl disable --quiet --now {FLOOR_UNIT} 2>/dev/null || true
 rm -rf {paths.CONSUL}/config {paths.CONSUL}/data {paths.CONSUL_TOKENS}
-rm -rf {paths.IDENTITY} {paths.NODE_TOKEN} {paths.STATUS}
+rm -rf {paths.IDENTITY} {paths.NODE_TOKEN} {paths.STATUS} {paths.SWARM_MODE}
 """
 
 #: Makes the cluster, run on all machines at once; $1 is the machine's address. Prints the time.
