@@ -39,8 +39,9 @@ def after_packages(step: Step) -> Step:
         unfinished = obstacle(host.files)
         if unfinished is not None:
             return unfinished, None
-        # A glance of its own: apt may have ended since this round first looked at the units.
-        return None, step.observe(spec, glance(host))
+        if not host.systemd.unit(paths.ENGINE_UNIT).exists:
+            host = glance(host)  # apt may have ended since this round first looked at the units
+        return None, step.observe(spec, host)
 
     def diff(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
         unfinished, own_state = state

@@ -660,9 +660,8 @@ def test_who_else_installs_packages_at_boot_is_waited_for(tmp_path: Path) -> Non
         timeout=120,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert [line.split()[-1] for line in log.read_text().splitlines()] == [
-        *("update", "update", "python3-venv")
-    ]
+    calls = log.read_text().replace(" --no-install-recommends", "").splitlines()
+    assert [call.split()[-1] for call in calls] == ["update", "update", "python3-venv"]
 
 
 def test_a_package_is_installed_into_an_environment_of_its_own(tmp_path: Path) -> None:
