@@ -221,27 +221,34 @@ def measure_classic(machines: Sequence[Machine], options: Options) -> Iterator[T
 
 
 def measure_boot(lab: Lab, options: Options) -> Iterator[Table]:
-    """Boot droplets of each kind of image, with both releases in turn; draw the last round."""
+    """Boot machines of each kind with both releases, and draw the last round."""
     table = Table(
         "From power-on to the first container",
-        "In seconds, of a server and a worker in virtual machines. Their processors are emulated, "
-        "which takes about ten times as long, and the network takes no time. "
+        "In seconds. Images are booted as a cluster of one in a virtual machine, both releases "
+        "side by side. Its one processor is emulated and very slow, and its network takes no time. "
         "[What waits for what](bench.svg).",
         "nodeagent",
         has_rounds=True,
     )
     region = Region(lab)
-    first_boots = {}
-    olds = dict.fromkeys((options.against, ""))
-    for _, kind, old in itertools.product(range(options.boots), first_boot.IMAGES, olds):
-        release = replace(options, old=old)
-        boot = first_boot.measure(kind, region, release.cluster_file(lab, **first_boot.KEYS))
-        column = release.column("nodeagent")
-        table.add(f"{kind}: ready", column, boot.ready_s)
-        table.add(f"{kind}: container", column, boot.container_s)
-        table.add(f"{kind}: starts of an Engine", column, *boot.engine_starts)
-        first_boots[kind, f"before ({old})" if old else "now"] = boot
-        first_boot.draw(first_boots)
+    columns, measured = [], []
+    for old in dict.fromkeys((options.against, "")):
+        own = replace(options, old=old)
+        file = releases.of(old) if old else cluster.release()
+        columns.append(own.column("nodeagent"))
+        measured.append(first_boot.Release(old or "now", file, own.cluster_file(lab)))
+    pictured = {}
+    for _, kind in itertools.product(range(options.boots), first_boot.KINDS):
+        if kind == first_boot.CLUSTER:
+            boots = [first_boot.of_cluster(lab, release) for release in measured]
+        else:
+            boots = first_boot.of_droplets(kind, region, measured)
+        for column, release, boot in zip(columns, measured, boots, strict=True):
+            table.add(f"{kind}: ready", column, boot.ready_s)
+            if boot.container_s:
+                table.add(f"{kind}: container", column, boot.ready_s + boot.container_s)
+            pictured[kind, "now" if release.name == "now" else f"before ({release.name})"] = boot
+        first_boot.draw(pictured)
         yield table
 
 

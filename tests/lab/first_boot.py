@@ -1,15 +1,20 @@
 """From power-on to the first container, on droplets of three kinds of image.
 
-A server and a worker are switched on together, with an emulated processor each. Where their time
-went is read from their agents' timelines and their journals, which old releases have, too.
+Each is a cluster of one, from the user-data that its own release makes. Two releases boot side by
+side, so that they meet the same box. Where the time went is read from the agent's timeline and the
+journal, which old releases have, too. Who waits for whom shows in a cluster of the lab's machines.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
+import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,15 +25,16 @@ from nodeagent.agent.timeline import Boot, Phase
 from nodeagent.commands import timeline_report
 from tests.lab import cluster, disk, fleet, images, plain
 from tests.lab.droplet import Droplet, Region
-from tests.lab.host import Waiting, write_atomically
+from tests.lab.host import Waiting, run, write_atomically
+from tests.lab.lab import Lab
 
 T = TypeVar("T")
 
 LONGEST_S = 2400  # of a boot
 PICTURE = cluster.PROJECT / "docs/bench.svg"
-NODES: Mapping[Any, str] = {"server": "10.10.0.61", "worker": "10.10.0.62"}  # addresses by role
 STOCK, WITH_ENGINE, BAKED = IMAGES = ("a stock image", "an Engine in the image", "a baked image")
-KEYS = {"servers": 1, "join": [NODES["server"]]}  # of the cluster file
+CLUSTER = "4 nodes in containers"
+KINDS = (CLUSTER, *reversed(IMAGES))  # as they are measured: the quickest first
 
 #: Rows of the picture, each with its words, and the lines of the journal that begin and end it.
 SPANS = (
@@ -53,20 +59,42 @@ echo "$began $(date +%s.%N --date "$started")" >{STARTED}
 
 
 @dataclass(frozen=True)
+class Release:
+    """A release, and the cluster file of machines that get it."""
+
+    name: str
+    file: Path
+    data: Mapping[str, Any]
+
+    def user_data(self, **changes: object) -> dict[str, str]:
+        """What its own `nodeagent user-data` makes, by role."""
+        with tempfile.TemporaryDirectory() as scratch:
+            Path(scratch, "cluster.yaml").write_text(json.dumps({**self.data, **changes}), "utf-8")
+
+            def nodeagent(words: str) -> str:
+                command = ("env", f"SHIV_ROOT={scratch}", sys.executable, self.file)
+                return run(*command, *words.split(), cwd=Path(scratch)).stdout
+
+            nodeagent("secrets new keys.json")
+            roles = ("server",) if changes.get("join") == [] else ("server", "worker")
+            verb = "user-data --secrets keys.json cluster.yaml --role"
+            return {role: nodeagent(f"{verb} {role}") for role in roles}
+
+
+@dataclass(frozen=True)
 class FirstBoot:
     """How it went; times are in s since power-on."""
 
-    ready_s: float  # of the last node
-    container_s: float
     boots: Sequence[Boot]  # each `began` is such a time, too
+    container_s: float = 0.0  # after the node was ready
 
     @property
-    def engine_starts(self) -> list[float]:
-        return [len(boot.steps["dockerd"]) for boot in self.boots]
+    def ready_s(self) -> float:
+        return max(boot.began + boot.last_s for boot in self.boots)
 
 
-def image_of(kind: str, region: Region, data: Mapping[str, Any]) -> Path:
-    """The directory of one of IMAGES; the baked one has the release of this cluster file."""
+def image_of(kind: str, region: Region, release: Release) -> Path:
+    """The directory of one of IMAGES; the baked one has this release."""
     if kind == STOCK:
         plain.serve_archive(region.lab)
         return plain.image()
@@ -74,43 +102,58 @@ def image_of(kind: str, region: Region, data: Mapping[str, Any]) -> Path:
         return disk.debian()
 
     def bake(part: Path) -> None:
-        droplet = region.droplet("to-bake", address=NODES["server"])
+        droplet = region.droplet("to-bake", address="10.10.0.60")
         try:
             droplet.boot()
             droplet.wait_cloud_init()
-            droplet.bake(fleet.provisioning(droplet, data), part)
+            droplet.bake(fleet.provisioning(droplet, release.data), part)
         finally:
             droplet.destroy()
 
-    release = "own" if data["agent"]["sha256"] == cluster.digest(cluster.release()) else "old"
-    return images.stored(f"droplet-baked-{release}", [disk.debian().name, data], bake)
+    recipe = [disk.debian().name, release.data["agent"], release.data["consul"]]
+    return images.stored(f"droplet-baked-{release.name}", recipe, bake)
 
 
-def measure(kind: str, region: Region, data: Mapping[str, Any]) -> FirstBoot:
-    """Make a cluster with this file from one of IMAGES, and have it run a container."""
-    image = image_of(kind, region, data)
+def of_droplets(kind: str, region: Region, releases: Sequence[Release]) -> list[FirstBoot]:
+    """Boot a droplet of one of IMAGES for each release, and have it run a container."""
+    alone: dict[str, object] = {"servers": 1, "join": []}
     if kind == BAKED:
-        data = {**data, "agent": {}}
+        alone["agent"] = {}
+    sources = [(image_of(kind, region, each), each.user_data(**alone)) for each in releases]
     first_container = _FIRST_CONTAINER.format(archive=region.lab.serve(images.box_archive()))
-    with contextlib.ExitStack() as undo:
-        droplets = []
-        for role, address in NODES.items():
-            user_data = cluster.user_data(data, role)
-            droplets.append(region.droplet(role, address=address, user_data=user_data, image=image))
-            undo.callback(droplets[-1].destroy)
+
+    def boot(droplet: Droplet) -> FirstBoot:
         power_on = time.time()
-        for droplet in droplets:
-            droplet.boot()
-        boots = [_wait(droplet, str(paths.TIMELINE), _ready_boots)[0] for droplet in droplets]
-        server = droplets[0]
-        server.run("sh", "-c", 'sh -ec "$0" >/dev/console 2>&1 &', first_container)
-        began, started = _wait(server, STARTED, str.split)
-        boots = [
-            replace(boot, began=boot.began - power_on, steps={**_spans(droplet), **boot.steps})
-            for droplet, boot in zip(droplets, boots, strict=True)
-        ]
-    ready_s = max(boot.began + boot.last_s for boot in boots)
-    return FirstBoot(ready_s, ready_s + float(started) - float(began), boots)
+        droplet.boot()
+        [ready] = _wait(droplet, str(paths.TIMELINE), _ready_boots)
+        droplet.run("sh", "-c", 'sh -ec "$0" >/dev/console 2>&1 &', first_container)
+        began, started = _wait(droplet, STARTED, str.split)
+        steps = {**_spans(droplet), **ready.steps}
+        ready = replace(ready, node="server", began=ready.began - power_on, steps=steps)
+        return FirstBoot([ready], float(started) - float(began))
+
+    with ThreadPoolExecutor(len(releases)) as pool, contextlib.ExitStack() as undo:
+        droplets = []
+        for number, (image, user_data) in enumerate(sources, 61):
+            name, address = f"droplet{number}", f"10.10.0.{number}"
+            text = user_data["server"]
+            droplets.append(region.droplet(name, address=address, user_data=text, image=image))
+            undo.callback(droplets[-1].destroy)
+        return list(pool.map(boot, droplets))
+
+
+def of_cluster(lab: Lab, release: Release) -> FirstBoot:
+    """Boot three servers and a worker in systemd-nspawn, which have an Engine."""
+    user_data = release.user_data()
+    machines = [
+        lab.machine(name, address=address, user_data=user_data[name.rstrip("123")])
+        for name, address in {**cluster.SERVERS, **cluster.WORKERS}.items()
+    ]
+    power_on = time.time()
+    with cluster.ready(machines):
+        outputs = cluster.on_all(machines, "nodeagent status --wait >&2; nodeagent timeline --json")
+    boots = [timeline.parse(output)[-1] for output in outputs]
+    return FirstBoot([replace(boot, began=boot.began - power_on) for boot in boots])
 
 
 def _wait(droplet: Droplet, path: str, read: Callable[[str], T]) -> T:
@@ -150,7 +193,9 @@ def draw(first_boots: Mapping[tuple[str, str], FirstBoot]) -> None:
     """Write the picture of these, by kind of image and release: one axis for each kind."""
     boots = []
     for (kind, release), first_boot in first_boots.items():
-        axis_s = IMAGES.index(kind) * 2 * LONGEST_S  # boots that do not overlap get their own
+        axis_s = (
+            (*IMAGES, CLUSTER).index(kind) * 2 * LONGEST_S
+        )  # boots that do not overlap get their own
         for boot in first_boot.boots:
             name = f"{kind}, {release}: {boot.node}"
             boots.append(replace(boot, node=name, began=axis_s + boot.began))
