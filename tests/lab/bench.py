@@ -47,6 +47,7 @@ class Options:
     old: str = ""  # the commit whose release the machines have; "" for that of this tree
     against: str = ""  # the commit that this run compares with
     boots: int = 1  # rounds of the part `boot`
+    kinds: Sequence[str] = first_boot.KINDS  # of machines there
 
     def column(self, name: str) -> str:
         """The heading of what is measured, with the release if that is an old one."""
@@ -238,7 +239,7 @@ def measure_boot(lab: Lab, options: Options) -> Iterator[Table]:
         columns.append(own.column("nodeagent"))
         measured.append(first_boot.Release(old or "now", file, own.cluster_file(lab)))
     pictured = {}
-    for _, kind in itertools.product(range(options.boots), first_boot.KINDS):
+    for _, kind in itertools.product(range(options.boots), options.kinds):
         if kind == first_boot.CLUSTER:
             boots = [first_boot.of_cluster(lab, release) for release in measured]
         else:
@@ -539,6 +540,9 @@ def main() -> int:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
     parser.add_argument("--rounds", type=int, default=3, help="of what is timed")
     parser.add_argument("--boots", type=int, default=2, help="rounds of the part boot")
+    parser.add_argument(
+        "--kinds", nargs="+", choices=first_boot.KINDS, default=first_boot.KINDS, help="to boot"
+    )
     parser.add_argument("--rest-s", type=float, default=300, help="how long to look at rest")
     parser.add_argument(
         "--joiners", type=int, nargs="+", default=[1, 10, 30], help="workers that join at once"
@@ -553,7 +557,13 @@ def main() -> int:
     if unknown := set(args.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(PARTS)}")
     options = Options(
-        args.rounds, args.rest_s, args.joiners, args.workers, against=args.old, boots=args.boots
+        args.rounds,
+        args.rest_s,
+        args.joiners,
+        args.workers,
+        against=args.old,
+        boots=args.boots,
+        kinds=args.kinds,
     )
     chosen = args.parts or PARTS
     try:

@@ -72,7 +72,8 @@ class Release:
             Path(scratch, "cluster.yaml").write_text(json.dumps({**self.data, **changes}), "utf-8")
 
             def nodeagent(words: str) -> str:
-                command = ("env", f"SHIV_ROOT={scratch}", sys.executable, self.file)
+                # -I: by PYTHONPATH, this tree's modules would come before its own.
+                command = ("env", f"SHIV_ROOT={scratch}", sys.executable, "-I", self.file)
                 return run(*command, *words.split(), cwd=Path(scratch)).stdout
 
             nodeagent("secrets new keys.json")
@@ -193,9 +194,8 @@ def draw(first_boots: Mapping[tuple[str, str], FirstBoot]) -> None:
     """Write the picture of these, by kind of image and release: one axis for each kind."""
     boots = []
     for (kind, release), first_boot in first_boots.items():
-        axis_s = (
-            (*IMAGES, CLUSTER).index(kind) * 2 * LONGEST_S
-        )  # boots that do not overlap get their own
+        place = (*IMAGES, CLUSTER).index(kind)
+        axis_s = place * 2 * LONGEST_S  # boots that do not overlap have axes of their own
         for boot in first_boot.boots:
             name = f"{kind}, {release}: {boot.node}"
             boots.append(replace(boot, node=name, began=axis_s + boot.began))
