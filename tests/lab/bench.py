@@ -225,8 +225,8 @@ def measure_boot(lab: Lab, options: Options) -> Iterator[Table]:
     """Boot machines of each kind with both releases, and draw the last round."""
     table = Table(
         "From power-on to the first container",
-        "In seconds. Images are booted as a cluster of one in a virtual machine, both releases "
-        "side by side. Its one processor is emulated and very slow, and its network takes no time. "
+        "In seconds. An image boots as a cluster of one, on one emulated processor. Downloads take "
+        "no time. "
         "[What waits for what](bench.svg).",
         "nodeagent",
         has_rounds=True,
@@ -240,10 +240,10 @@ def measure_boot(lab: Lab, options: Options) -> Iterator[Table]:
         measured.append(first_boot.Release(old or "now", file, own.cluster_file(lab)))
     pictured = {}
     for _, kind in itertools.product(range(options.boots), options.kinds):
-        if kind == first_boot.CLUSTER:
-            boots = [first_boot.of_cluster(lab, release) for release in measured]
-        else:
+        if kind in first_boot.IMAGES:
             boots = first_boot.of_droplets(kind, region, measured)
+        else:
+            boots = [first_boot.of_cluster(kind, lab, release) for release in measured]
         for column, release, boot in zip(columns, measured, boots, strict=True):
             table.add(f"{kind}: ready", column, boot.ready_s)
             if boot.container_s:

@@ -34,7 +34,8 @@ LONGEST_S = 2400  # of a boot
 PICTURE = cluster.PROJECT / "docs/bench.svg"
 STOCK, WITH_ENGINE, BAKED = IMAGES = ("a stock image", "an Engine in the image", "a baked image")
 CLUSTER = "4 nodes in containers"
-KINDS = (CLUSTER, *reversed(IMAGES))  # as they are measured: the quickest first
+STOCK_CLUSTER = "4 without an Engine"
+KINDS = (CLUSTER, STOCK_CLUSTER, *reversed(IMAGES))  # as they are measured: the quickest first
 
 #: Rows of the picture, each with its words, and the lines of the journal that begin and end it.
 SPANS = (
@@ -143,15 +144,19 @@ def of_droplets(kind: str, region: Region, releases: Sequence[Release]) -> list[
         return list(pool.map(boot, droplets))
 
 
-def of_cluster(lab: Lab, release: Release) -> FirstBoot:
-    """Boot three servers and a worker in systemd-nspawn, which have an Engine."""
+def of_cluster(kind: str, lab: Lab, release: Release) -> FirstBoot:
+    """Boot three servers and a worker in systemd-nspawn, whose processors are not emulated."""
     user_data = release.user_data()
     machines = [
         lab.machine(name, address=address, user_data=user_data[name.rstrip("123")])
         for name, address in {**cluster.SERVERS, **cluster.WORKERS}.items()
     ]
+    if kind == STOCK_CLUSTER:
+        plain.serve_archive(lab)
+        for machine in machines:
+            plain.take_engine_out(machine.root)
     power_on = time.time()
-    with cluster.ready(machines):
+    with cluster.ready(machines, LONGEST_S):
         outputs = cluster.on_all(machines, "nodeagent status --wait >&2; nodeagent timeline --json")
     boots = [timeline.parse(output)[-1] for output in outputs]
     return FirstBoot([replace(boot, began=boot.began - power_on) for boot in boots])
@@ -194,7 +199,7 @@ def draw(first_boots: Mapping[tuple[str, str], FirstBoot]) -> None:
     """Write the picture of these, by kind of image and release: one axis for each kind."""
     boots = []
     for (kind, release), first_boot in first_boots.items():
-        place = (*IMAGES, CLUSTER).index(kind)
+        place = KINDS.index(kind)
         axis_s = place * 2 * LONGEST_S  # boots that do not overlap have axes of their own
         for boot in first_boot.boots:
             name = f"{kind}, {release}: {boot.node}"
