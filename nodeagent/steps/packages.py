@@ -12,12 +12,13 @@ from dataclasses import replace
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.converge.plan import Plan, Step, block, done, wait
+from nodeagent.converge.plan import Plan, Step, block, wait
+from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Files, Host, glance
 from nodeagent.spec.spec import Spec
 
 
-def obstacle(files: Files) -> Plan | None:
+def _wait_or_block(files: Files) -> Plan | None:
     """Return what a step says whose packages are not all there yet; None once they are."""
     is_at_work = files.is_held(paths.PACKAGES_PENDING)
     if not files.exists(paths.PACKAGES_PENDING):
@@ -33,15 +34,23 @@ def obstacle(files: Files) -> Plan | None:
 
 
 def after_packages(step: Step) -> Step:
-    """Return a step that looks at nothing and changes nothing until the packages are there."""
+    """Return a step that changes nothing until the packages are there.
+
+    Where apt has failed, the node may have worked before: what it had changed can be undone.
+    """
 
     def observe(spec: Spec, host: Host) -> tuple[Plan | None, Any]:
-        unfinished = obstacle(host.files)
-        if unfinished is not None:
+        unfinished = _wait_or_block(host.files)
+        if unfinished is not None and unfinished.waits_for:
             return unfinished, None
         if not host.systemd.unit(paths.ENGINE_UNIT).exists:
             host = glance(host)  # apt may have ended since this round first looked at the units
-        return None, step.observe(spec, host)
+        try:
+            return unfinished, step.observe(spec, host)
+        except HostError:
+            if unfinished is None:
+                raise
+            return unfinished, None  # a program that is half there
 
     def diff(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
         unfinished, own_state = state
@@ -49,8 +58,9 @@ def after_packages(step: Step) -> Step:
 
     def undo(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
         unfinished, own_state = state
-        if unfinished is not None or step.undo is None:
-            return done("nothing was changed")
+        assert step.undo is not None
+        if unfinished is not None and own_state is None:
+            return unfinished
         return step.undo(spec, own_state)
 
     return replace(step, observe=observe, diff=diff, undo=undo if step.undo else None)
