@@ -97,13 +97,13 @@ def _once_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
         is_over.wait(HEAD_START_S)
         begin()
 
-    def never(cycle: Cycle) -> bool:
+    def note_and_go_on(cycle: Cycle) -> bool:
         if is_final(cycle):
             is_over.set()
         return False
 
     threading.Thread(target=wait_and_begin, daemon=True).start()
-    return never
+    return note_and_go_on
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -297,7 +297,7 @@ class AccessState:
     # Read on a server alone:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
-    requests: token_requests.Requests = token_requests.Requests()
+    requests: token_requests.OpenRequests = token_requests.OpenRequests()
 
 
 def observe(spec: Spec, host: Host) -> AccessState:

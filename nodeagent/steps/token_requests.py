@@ -38,7 +38,7 @@ class ReceivedRequest:
 
 
 @dataclass(frozen=True)
-class Requests:
+class OpenRequests:
     """What this server is to do about them now."""
 
     to_answer: tuple[ReceivedRequest, ...] = ()
@@ -48,11 +48,11 @@ class Requests:
 
 def observe(
     spec: Spec, host: Host, own: ServerSecrets, entries: Entries, members: Iterable[Member]
-) -> Requests:
+) -> OpenRequests:
     """Unseal the requests that are this server's to answer."""
     found = list(_of_living_members(spec, entries, members))
     new = [request for request in found if not request.content.answer]
-    requests = _turn(spec, host, new) if new else Requests()
+    requests = _leave_to_leader(spec, host, new) if new else OpenRequests()
     if requests.are_left_to_leader:
         found = [request for request in found if request.content.answer]
     unsealed = [
@@ -62,18 +62,18 @@ def observe(
     return replace(requests, to_answer=tuple(unsealed))
 
 
-def _turn(spec: Spec, host: Host, new: Iterable[ReceivedRequest]) -> Requests:
+def _leave_to_leader(spec: Spec, host: Host, new: Iterable[ReceivedRequest]) -> OpenRequests:
     """Leave these to the leader until the oldest is overdue: no later one puts that off."""
     if host.consul.leader().partition(":")[0] == address_of(spec, host):
-        return Requests()
+        return OpenRequests()
     oldest = min(request.index for request in new)
     now_s = host.clock.monotonic()
     note = host.files.read(paths.REQUEST_SEEN) or ""
     since_s = noted_s(note)
     if since_s is None or not note.endswith(f" {oldest}"):
         write = WriteFile(paths.REQUEST_SEEN, f"{now_s:.3f} {oldest}", 0o600)
-        return Requests(are_left_to_leader=True, notes=(write,))
-    return Requests(are_left_to_leader=now_s - since_s < LEADER_FIRST_S)
+        return OpenRequests(are_left_to_leader=True, notes=(write,))
+    return OpenRequests(are_left_to_leader=now_s - since_s < LEADER_FIRST_S)
 
 
 def _of_living_members(
