@@ -16,7 +16,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.agent.before_daemons import BESIDE
-from nodeagent.converge.changes import RemoveTree, StopUnit, WriteFile
+from nodeagent.converge.changes import ReloadUnits, RemoveTree, StopUnit, WriteFile
 from nodeagent.converge.cycle import Apply, make, run_cycle
 from nodeagent.converge.plan import Plan, Step, done
 from nodeagent.errors import HostError, RefusedError
@@ -81,6 +81,10 @@ def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
         cycle = run_cycle(node, host, steps, lambda _: None, apply)
     if node.consul.runtime != "unit":  # else clones give the archive to further machines
         apply(RemoveTree(paths.IMAGES), host)  # of what is loaded or unpacked now
+    drop_in = consul_runtime.missing_drop_in(node, host)
+    if drop_in is not None:
+        apply(drop_in, host)
+        apply(ReloadUnits(), host)
     record = baked.record(cluster)
     if host.files.read(paths.BAKED) != record:
         apply(WriteFile(paths.BAKED, record, 0o600), host)

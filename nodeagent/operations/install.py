@@ -11,6 +11,7 @@ The program is installed as it is run (`running_program`): a release's file is u
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
 import os
@@ -32,13 +33,13 @@ from nodeagent.converge.changes import (
     WriteFile,
     WriteSecret,
 )
-from nodeagent.errors import RefusedError, Secret, SpecError, UsageError
+from nodeagent.errors import HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.protocols import Host
 from nodeagent.operations import host_firewall
 from nodeagent.spec import document, secrets, spec
 from nodeagent.spec.secrets import Secrets, ServerSecrets
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import consul_metadata, identity
+from nodeagent.steps import consul_metadata, consul_runtime, identity
 
 log = logging.getLogger(__name__)
 
@@ -260,6 +261,7 @@ def plan(
     """
     changes = [*_program_files(host, program), *_data_files(host)]
     changes += _consul_files(host, wanted_spec)
+    has_unread_units = bool(changes) or host.files.exists(PENDING)  # none in a baked image
     has_spec = wanted_spec is not None or host.files.exists(paths.SPEC)
     spec_directory = paths.SPEC.parent
     if wanted_spec is not None and not host.files.exists(spec_directory):
@@ -278,6 +280,7 @@ def plan(
 
     if is_new:
         changes.insert(0, WriteFile(PENDING, "", 0o600))
+    if has_unread_units:
         changes.append(ReloadUnits())
     is_to_run = start and has_spec
     if is_to_run and (is_new or not _is_agent_active(host)):
@@ -302,9 +305,10 @@ def _consul_files(host: Host, wanted_spec: str | None) -> Iterator[Change]:
     if is_new and host.files.read(paths.CONSUL_OFFSET_FILE) != offset:
         file = paths.CONSUL_OFFSET_FILE
         yield WriteFile(file, offset, 0o644) if offset else RemoveFile(file)
-    write = consul_metadata.due_write(node, consul_metadata.observe(host))
-    if write is not None:
-        yield write
+    drop_ins = [consul_metadata.due_write(node, consul_metadata.observe(host))]
+    with contextlib.suppress(HostError):  # the agent says what is wrong with the Engine's program
+        drop_ins.append(consul_runtime.missing_drop_in(node, host))
+    yield from filter(None, drop_ins)
 
 
 def repairs(host: Host, program: Program | None = None) -> tuple[Change, ...]:

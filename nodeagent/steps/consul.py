@@ -388,7 +388,7 @@ def _way_back(spec: Spec, state: ConsulState) -> Plan | None:
 
     systemd reads all its units for that, which takes half a second: Consul starts meanwhile.
     """
-    drop_in = None if spec.consul.runtime == "binary" else consul_runtime.drop_in(state.archive)
+    drop_in = None if spec.consul.runtime == "binary" else consul_runtime.DROP_IN
     if state.drop_in == drop_in:
         return None
     write: Change = RemoveFile(paths.SYSTEM_ENGINE_DROP_IN)

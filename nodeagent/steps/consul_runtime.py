@@ -5,20 +5,30 @@ Consul, too. Else systemd runs the program out of the image, and a second Docker
 
 A Consul that the System Engine runs already is not restarted for that, because a server may lead
 the cluster: it goes over with the machine's next boot. An older nodeagent knows only that Engine.
-When it starts it, `drop_in` has Consul end under systemd and begin there.
+When it starts it, `DROP_IN` has Consul end under systemd and begin there.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 from nodeagent import paths
+from nodeagent.converge.changes import WriteFile
 from nodeagent.converge.consul_changes import needs_its_image
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import metadata
 from nodeagent.spec.spec import Spec
 from nodeagent.steps import mode
+
+# The image's archive, named by its digest, is loaded, so that it takes no registry to go back.
+DROP_IN = f"""\
+# Written by nodeagent, which runs Consul under systemd here. Whoever starts the System
+# Engine, as older releases do, has Consul run in it until the next boot.
+[Service]
+ExecStartPre=-sh -c 'systemctl disable --now {paths.CONSUL_UNIT}; touch {paths.CONSUL_IN_ENGINE}'
+ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
+    docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} load --input {{}} \\;
+"""
 
 
 def settle(spec: Spec, host: Host) -> Spec:
@@ -48,19 +58,12 @@ def stays(spec: Spec, host: Host) -> bool:
     return is_classic or needs_its_image(host, spec.consul.image)
 
 
-def drop_in(archive: Path | None) -> str:
-    """Return what has Consul run in the System Engine whenever that is started by somebody else.
+def missing_drop_in(spec: Spec, host: Host) -> WriteFile | None:
+    """Return the change that writes DROP_IN, where an agent with this spec would make it.
 
-    The image's archive is loaded there, so that it takes no registry to go back.
+    systemd has to read all its units for it. `install` and `bake` have it do that anyway.
     """
-    stop = f"systemctl disable --now {paths.CONSUL_UNIT}; touch {paths.CONSUL_IN_ENGINE}"
-    lines = [
-        "# Written by nodeagent, which runs Consul under systemd here. Whoever starts the System",
-        "# Engine, as older releases do, has Consul run in it until the next boot.",
-        "[Service]",
-        f"ExecStartPre=-sh -c '{stop}'",
-    ]
-    if archive is not None:
-        load = f"docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} load --input {archive}"
-        lines.append(f"ExecStartPost=-{load}")
-    return "\n".join(lines) + "\n"
+    is_there = host.files.read(paths.SYSTEM_ENGINE_DROP_IN) == DROP_IN
+    if is_there or choose(spec, host).consul.runtime != "unit":
+        return None
+    return WriteFile(paths.SYSTEM_ENGINE_DROP_IN, DROP_IN, 0o644)

@@ -128,6 +128,7 @@ def test_three_machines_from_an_image_are_one_cluster(
             assert machine.wait_cloud_init()["errors"] == []
             starts = re.findall(r"Started docker\.service", machine.journal(paths.ENGINE_UNIT))
             assert len(starts) == 1, "the Engine was restarted"
+            assert "Reloading..." not in machine.sh("journalctl -b _PID=1"), "units were written"
             assert machine.address not in log.read_text("utf-8")[asked:], "something was downloaded"
     finally:
         for machine in machines:

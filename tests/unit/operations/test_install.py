@@ -64,7 +64,7 @@ class Disk(FakeFiles):
 
 @dataclass
 class Node:
-    """A node's files and service manager, and nothing else: any other part refuses every call."""
+    """A node's files, service manager and Engine's version: any other part refuses every call."""
 
     is_booted: bool = True
     files: Disk = field(default_factory=Disk)
@@ -79,11 +79,15 @@ class Node:
     def host(self) -> Host:
         parts = {name: cast("Any", Nothing()) for name in Host.__dataclass_fields__}
         parts |= {"files": self.files, "pki": PKI, "systemd": cast("Any", self)}
+        parts["engine_program"] = cast("Any", self)
         return Host(**parts)
 
     @property
     def content(self) -> tuple[dict[Path, str], dict[Path, Path], set[Path]]:
         return self.files.texts, self.files.links, self.files.directories
+
+    def version(self) -> str:
+        return "26.1.5"
 
     # systemd
 
@@ -141,6 +145,7 @@ def test_a_fresh_machine_gets_everything() -> None:
         "write /opt/nodeagent/nodeagent",
         "link /usr/local/bin/nodeagent to /opt/nodeagent/nodeagent",
         *(f"write /etc/systemd/system/{name}" for name in sorted(os.listdir(UNITS))),
+        "write /etc/systemd/system/nodeagent-engine.service.d/nodeagent.conf",
         "create /etc/nodeagent, for root only",
         "write /etc/nodeagent/secrets.json",
         "write /etc/nodeagent/node.yaml",
@@ -198,7 +203,6 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "write /run/nodeagent/install-pending",
                 "write /var/lib/nodeagent/originals/node.yaml.e755712c",
                 "write /etc/nodeagent/node.yaml",
-                "have systemd read its units again",
                 "start nodeagent.service, or restart it if it runs",
                 "remove /run/nodeagent/install-pending",
             ],
@@ -217,7 +221,6 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "write /run/nodeagent/install-pending",
                 "write /var/lib/nodeagent/originals/secrets.json.cba06b57",
                 "write /etc/nodeagent/secrets.json",
-                "have systemd read its units again",
                 "start nodeagent.service, or restart it if it runs",
                 "remove /run/nodeagent/install-pending",
             ],
