@@ -2,6 +2,19 @@
 # server of cluster demo, made by `nodeagent user-data`.
 # What happens at boot is told in /var/log/cloud-init-output.log, then by `nodeagent status`.
 merge_how: list(append)+dict(no_replace,recurse_list)+str()
+bootcmd:
+- - cloud-init-per
+  - instance
+  - nodeagent
+  - sh
+  - -c
+  - |
+    test -e /etc/docker/daemon.json && exit 0
+    test -n "$(ls /var/lib/docker/containers 2>/dev/null)" && exit 0
+    systemctl --quiet is-enabled docker.socket 2>/dev/null || exit 0
+    ask="systemctl show --value docker.service --property"
+    test "$($ask WantedBy,RequiredBy,BoundBy | xargs)" = multi-user.target || exit 0
+    $ask Job | xargs --no-run-if-empty systemctl cancel || :
 write_files:
 - path: /opt/nodeagent/user-data/node.yaml
   permissions: '0600'

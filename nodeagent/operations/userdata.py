@@ -14,7 +14,6 @@ import json
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import PurePosixPath
-from typing import Any
 
 import yaml
 
@@ -41,6 +40,17 @@ SCRIPT = f"""\
 #!/bin/sh
 sync "$0" {STAGE}/*
 exec python3 {STAGE}/bootstrap.py {STAGE}/bootstrap.json
+"""
+# An Engine in the image would start before that script runs, and again for its options. This takes
+# its start out of the first boot, unless it has options or containers or a unit asks for it. The
+# agent starts it, and so does whoever uses its socket.
+HOLD_ENGINE = f"""\
+test -e {paths.DAEMON_JSON} && exit 0
+test -n "$(ls /var/lib/docker/containers 2>/dev/null)" && exit 0
+systemctl --quiet is-enabled {paths.ENGINE_SOCKET_UNIT} 2>/dev/null || exit 0
+ask="systemctl show --value {paths.ENGINE_UNIT} --property"
+test "$($ask WantedBy,RequiredBy,BoundBy | xargs)" = multi-user.target || exit 0
+$ask Job | xargs --no-run-if-empty systemctl cancel || :
 """
 
 # Files that another part of the same user-data writes stay; without it one list replaces the other.
@@ -129,7 +139,8 @@ def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
         {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
         for file in staged_files(cluster, role, secrets_json)
     ]
-    document: dict[str, Any] = {"merge_how": MERGE_HOW, "write_files": entries}
+    hold_engine = ["cloud-init-per", "instance", "nodeagent", "sh", "-c", HOLD_ENGINE]
+    document = {"merge_how": MERGE_HOW, "bootcmd": [hold_engine], "write_files": entries}
     body = yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
     user_data = HEADER.format(role=role, cluster=cluster.cluster) + body
     size = len(user_data.encode())

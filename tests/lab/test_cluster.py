@@ -116,10 +116,8 @@ def test_no_agent_keeps_openssl_in_its_memory(four: list[Machine]) -> None:
         assert "libcrypto" not in loaded, machine.name
 
 
-def test_the_engine_was_restarted_once_on_a_stock_image(four: list[Machine]) -> None:
-    assert {machine.name: restarts_of(machine) for machine in four} == dict.fromkeys(
-        (machine.name for machine in four), 1
-    )
+def test_the_images_engine_has_started_once(four: list[Machine]) -> None:
+    assert [restarts_of(machine) for machine in four] == [0] * len(four)
 
 
 def test_consul_names_nodes_engines_and_managers(four: list[Machine]) -> None:

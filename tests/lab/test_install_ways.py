@@ -119,6 +119,42 @@ def test_an_image_without_the_program_says_so(lab: Lab, data: dict[str, Any]) ->
         assert_nothing_is_installed(machine)
 
 
+# -- onto an image that has an Engine
+
+OWNERS_UNIT = "[Unit]\nRequires=docker.service\nAfter=docker.service\n[Service]\n"
+OWNERS_UNIT += "Type=oneshot\nRemainAfterExit=yes\nExecStart=true\n"
+
+
+@pytest.mark.parametrize(("is_asked_for", "starts"), [(False, 1), (True, 2)], ids=["idle", "used"])
+def test_an_engine_in_the_image_waits_for_its_options_unless_it_is_used(
+    lab: Lab, data: dict[str, Any], is_asked_for: bool, starts: int
+) -> None:
+    user_data = cluster.user_data(data, "server")
+    machine = lab.machine("ways-engine", address="10.10.0.39", user_data=user_data)
+    if is_asked_for:
+        machine.write("/etc/systemd/system/owners.service", OWNERS_UNIT)
+        link = machine.root / "etc/systemd/system/multi-user.target.wants/owners.service"
+        link.symlink_to("../owners.service")
+    with cluster.ready([machine]):
+        assert machine.wait_cloud_init()["errors"] == []
+        assert engine_starts(machine) == starts
+        assert machine.sh("journalctl -b _PID=1").count("Reloading...") == 1, "for `install`"
+        if is_asked_for:
+            assert machine.sh("systemctl is-active owners") == "active"
+
+
+def test_who_starts_the_system_engine_finds_consuls_image_there(
+    lab: Lab, data: dict[str, Any]
+) -> None:
+    """An older release does, which may have no registry to ask."""
+    with booted(lab, "ways-back", "10.10.0.39", data) as machine:
+        cluster.wait_ready([machine])
+        machine.sh(f"systemctl stop nodeagent; systemctl start {paths.SYSTEM_ENGINE_UNIT}")
+        listed = "images --format '{{.Repository}}:{{.Tag}}'"
+        found = machine.sh(f"docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} {listed}")
+        assert found == data["consul"]["image"]
+
+
 # -- onto a provider's plain image
 
 
