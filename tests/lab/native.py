@@ -34,16 +34,20 @@ FLOOR_CONFIG = paths.STATE / "floor" / "consul.json"
 FLOOR_UNIT = "floor-consul.service"  # enabled only while the machines are the script's
 FIRST = cluster.SERVERS["server1"]
 
-#: Stops a machine's agent and removes what makes it a node, but for the spec and its keys.
+#: Stops a machine's agent and removes what makes it a node, but for the spec and its keys. An
+#: Engine whose whole Swarm has left at once may keep its gossip port or its keys (26.1): in the
+#: next Swarm it has no overlay network, and takes 5 s to stop.
 FORGET = f"""
 systemctl stop nodeagent
-docker swarm leave --force >/dev/null 2>&1 || true
+if docker swarm leave --force >/dev/null 2>&1; then
+  systemctl reset-failed docker; systemctl restart docker
+fi
 docker -H {SOCKET} rm -f consul >/dev/null 2>&1 || true
 systemctl disable --quiet --now {paths.CONSUL_UNIT} 2>/dev/null || true
 systemctl reset-failed {paths.CONSUL_UNIT} 2>/dev/null || true
 systemctl disable --quiet --now {FLOOR_UNIT} 2>/dev/null || true
 rm -rf {paths.CONSUL}/config {paths.CONSUL}/data {paths.CONSUL_TOKENS}
-rm -rf {paths.IDENTITY} {paths.NODE_TOKEN} {paths.STATUS} {paths.SWARM_MODE}
+rm -rf {paths.IDENTITY} {paths.NODE_TOKEN} {paths.STATUS} {paths.SWARM_MODE} {paths.REQUEST_SEEN}
 """
 
 #: Makes the cluster, run on all machines at once; $1 is the machine's address. Prints the time.
