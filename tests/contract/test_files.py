@@ -6,6 +6,7 @@ import contextlib
 import gzip
 import hashlib
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -24,7 +25,7 @@ from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.web import WebFetcher
 from nodeagent.machine.protocols import Files, Web
 from tests.contract.surroundings import needs_root, own_network
-from tests.lab.host import run
+from tests.lab.host import run, wait_until
 from tests.unit.fakes import FakeFiles, FakeWeb
 
 LOCAL = LocalFiles()
@@ -543,8 +544,16 @@ def test_a_lock_of_another_process_ends_with_it(tmp_path: Path) -> None:
         assert LOCAL.is_held(path)
         with LOCAL.try_lock(path) as is_ours:
             assert not is_ours
+        is_free = threading.Event()
+        watcher = threading.Thread(target=LOCAL.watch_lock, args=(path, is_free.set), daemon=True)
+        watcher.start()
+        waiter = re.compile(rf"-> FLOCK .*:{path.stat().st_ino} ")  # proc_locks(5)
+        wait_until(lambda: waiter.search(Path("/proc/locks").read_text()), 30, "the watcher")
+        assert not is_free.is_set()
         holder.kill()
         holder.wait()
+    watcher.join(30)
+    assert is_free.is_set()
     assert not LOCAL.is_held(path)
     with LOCAL.try_lock(path) as is_ours:
         assert is_ours

@@ -25,7 +25,7 @@ from nodeagent.agent.timeline import Boot, Phase
 from nodeagent.commands import timeline_report
 from tests.lab import cluster, disk, fleet, images, plain
 from tests.lab.droplet import Droplet, Region
-from tests.lab.host import Waiting, run, write_atomically
+from tests.lab.host import Waiting, run, wait_until, write_atomically
 from tests.lab.lab import Lab
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ SPANS = (
     ("program", "get and install nodeagent", "^nodeagent: (fetching|found)", "^start nodeagent.s"),
     ("dockerd", "start the Engine", "^Starting docker.service", "^Started docker.service"),
 )
-#: A question to the guest agent takes an emulated processor 50 ms, so they are few.
+#: A question to the guest agent takes the processor that is measured, so they are few.
 POLL_S = 5.0
 STARTED = "/run/first-container"  # gets the times at which this script began and its container did
 _FIRST_CONTAINER = f"""
@@ -166,11 +166,10 @@ def _wait(droplet: Droplet, path: str, read: Callable[[str], T]) -> T:
     """Return what `read` makes of a file of the droplet, once that is something."""
 
     def content() -> T | Waiting:
-        time.sleep(POLL_S)
         text = droplet.glance(path)
         return text if isinstance(text, Waiting) else read(text)
 
-    return droplet.wait(content, path, LONGEST_S)
+    return wait_until(content, LONGEST_S, f"{path} of {droplet.name}", POLL_S)
 
 
 def _ready_boots(text: str) -> list[Boot]:

@@ -72,12 +72,15 @@ class Waiting:
         return False
 
 
-def wait_until(condition: Callable[[], T | Waiting], timeout_s: float, event: str) -> T:
+def wait_until(
+    condition: Callable[[], T | Waiting], timeout_s: float, event: str, pause_s: float = 0.0
+) -> T:
     """Call `condition` again and again, and return its first truthy value.
 
     `event` names for people what is waited for. After `timeout_s` seconds this raises `LabError`
     with that name and the last state: that of the `Waiting` that the condition returned, or else
-    its last falsy value. What the condition raises ends the wait at once.
+    its last falsy value. What the condition raises ends the wait at once. `pause_s` is the
+    least time between two calls.
     """
     deadline = time.monotonic() + timeout_s
     while True:
@@ -90,7 +93,8 @@ def wait_until(condition: Callable[[], T | Waiting], timeout_s: float, event: st
             last_state = value.state if isinstance(value, Waiting) else value
             raise LabError(f"waited {timeout_s:g} s for {event}; last seen: {last_state}")
         # A question that takes long holds up what is waited for: it is asked more seldom.
-        time.sleep(min(max(POLL_S, 2 * (ended - began)), LONGEST_POLL_S))
+        usual_s = min(max(POLL_S, 2 * (ended - began)), LONGEST_POLL_S)
+        time.sleep(max(usual_s, pause_s))
 
 
 def run(

@@ -15,3 +15,10 @@ def test_a_part_that_is_measured_again_leaves_the_rest_as_it_was() -> None:
     assert "| | *by hand* | nodeagent |" in text
     assert "| a boot | 3 (2 to 4) | 6 (6 to 7.5), 2 times |" in text
     assert "load before: 1.0, 2.0" in text
+
+
+def test_a_ratio_of_rounds_has_its_spread() -> None:
+    table = Table("Times", "In seconds.", "by hand", has_rounds=True)
+    table.add("a boot", "by hand", 2.0, 2.0, 2.0)
+    table.add("a boot", "nodeagent", 4.0, 6.0, 8.0)
+    assert "| 6 (4 to 8), 3 times (2 to 4) |" in markdown(merged({}, table, 1.0))
