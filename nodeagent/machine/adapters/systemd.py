@@ -16,6 +16,7 @@ import re
 import select
 import shlex
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +32,9 @@ from nodeagent.machine.model import Mount, Unit, Word
 
 WATCH_PAUSE_S = 5  # before looking again for the main process of a unit that has none
 STARTING_PAUSE_S = 0.3  # between two looks at a unit that starts, for START_TIMEOUT_S at most
+# Each look starts a program, which on a slow machine takes the processor from the unit.
+REST_PER_LOOK = 10  # times as long as it has taken
+LONGEST_REST_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s: a unit that takes longer is asked for again
 PROPERTIES = (
     "LoadState",
@@ -212,15 +216,16 @@ class SystemdManager:
         end: dockerd 26.1 gives open HTTP requests 5 s.
         """
         while not stop.is_set():
+            rest_s = 0.0
             # A unit that is away or ends at this moment is looked at again after the pause.
             with contextlib.suppress(HostError, OSError, ValueError):
-                pid = int(_property(name, "MainPID"))
-                if pid:
+                main_pid, rest_s = _poll(name, "MainPID")
+                if pid := int(main_pid):
                     if _wait_for_start(name, stop):
                         wake()
                     _wait_for_end(pid, stop)
                     wake()
-            stop.wait(WATCH_PAUSE_S)
+            stop.wait(max(WATCH_PAUSE_S, rest_s))
 
     def notify(self, **values: str) -> None:
         """Do what sd_notify(3) does; nothing where systemd has not started this process."""
@@ -350,16 +355,23 @@ def _forget_failure(name: str) -> None:
         run("systemctl", "reset-failed", "--", name)
 
 
-def _property(name: str, key: str) -> str:
-    return run("systemctl", "show", "--value", f"--property={key}", "--", name).strip()
+def _poll(name: str, key: str) -> tuple[str, float]:
+    """Return a unit's property, and the least pause in s before it is asked for again."""
+    began = time.monotonic()
+    value = run("systemctl", "show", "--value", f"--property={key}", "--", name).strip()
+    return value, min(REST_PER_LOOK * (time.monotonic() - began), LONGEST_REST_S)
 
 
 def _wait_for_start(name: str, stop: threading.Event) -> bool:
     """Return once a unit is no longer starting, and whether it was; there is no sign of that."""
-    for looks in range(int(START_TIMEOUT_S / STARTING_PAUSE_S)):
-        if _property(name, "ActiveState") != "activating" or stop.wait(STARTING_PAUSE_S):
-            return looks > 0
-    return True
+    deadline = time.monotonic() + START_TIMEOUT_S
+    was_starting = False
+    while time.monotonic() < deadline:
+        state, rest_s = _poll(name, "ActiveState")
+        if state != "activating" or stop.wait(max(STARTING_PAUSE_S, rest_s)):
+            break
+        was_starting = True
+    return was_starting
 
 
 def _wait_for_end(pid: int, stop: threading.Event) -> None:

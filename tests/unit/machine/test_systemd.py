@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -98,3 +100,34 @@ def test_words_of_a_command_that_stand_in_drop_ins() -> None:
         "--one": "/docker.service",
         "--two": "/20-owner.conf",
     }
+
+
+@pytest.mark.parametrize(
+    ("look_s", "main_pid", "pause_s"),
+    [
+        pytest.param(0.01, "1", 0.3, id="starts-on-a-quick-machine"),
+        pytest.param(1.0, "1", 10.0, id="starts-on-a-slow-machine"),
+        pytest.param(0.01, "0", 5.0, id="is-away-on-a-quick-machine"),
+        pytest.param(9.0, "0", 15.0, id="is-away-and-systemd-was-busy"),
+    ],
+)
+def test_who_watches_a_unit_leaves_it_the_processor(
+    monkeypatch: pytest.MonkeyPatch, look_s: float, main_pid: str, pause_s: float
+) -> None:
+    looks: list[float] = []
+    pauses: list[float | None] = []
+
+    def run(*command: str) -> str:
+        looks.append(look_s)
+        return main_pid if "--property=MainPID" in command else "activating"
+
+    class StopsAtFirstPause(threading.Event):
+        def wait(self, timeout: float | None = None) -> bool:
+            pauses.append(timeout)
+            self.set()
+            return True
+
+    monkeypatch.setattr(systemd, "run", run)
+    monkeypatch.setattr(systemd, "time", SimpleNamespace(monotonic=lambda: sum(looks)))
+    SystemdManager().watch("docker.service", lambda: None, StopsAtFirstPause())
+    assert pauses[0] == pytest.approx(pause_s)
