@@ -261,7 +261,8 @@ def plan(
     """
     changes = [*_program_files(host, program), *_data_files(host)]
     changes += _consul_files(host, wanted_spec)
-    has_unread_units = bool(changes) or host.files.exists(PENDING)  # none in a baked image
+    # A spec and secrets are all that is new at a baked image's first boot: systemd reads neither.
+    has_unread_units = bool(changes) or host.files.exists(PENDING)
     has_spec = wanted_spec is not None or host.files.exists(paths.SPEC)
     spec_directory = paths.SPEC.parent
     if wanted_spec is not None and not host.files.exists(spec_directory):

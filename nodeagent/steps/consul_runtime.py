@@ -61,7 +61,7 @@ def stays(spec: Spec, host: Host) -> bool:
 def missing_drop_in(spec: Spec, host: Host) -> WriteFile | None:
     """Return the change that writes DROP_IN, where an agent with this spec would make it.
 
-    systemd has to read all its units for it. `install` and `bake` have it do that anyway.
+    systemd has to read all its units for it, which `install` and `bake` spare the agent.
     """
     is_there = host.files.read(paths.SYSTEM_ENGINE_DROP_IN) == DROP_IN
     if is_there or choose(spec, host).consul.runtime != "unit":

@@ -80,7 +80,7 @@ def wait_until(
     `event` names for people what is waited for. After `timeout_s` seconds this raises `LabError`
     with that name and the last state: that of the `Waiting` that the condition returned, or else
     its last falsy value. What the condition raises ends the wait at once. `pause_s` is the
-    least time between two calls.
+    least time between two calls, for a machine that is being timed and would be slowed by them.
     """
     deadline = time.monotonic() + timeout_s
     while True:
@@ -94,7 +94,7 @@ def wait_until(
             raise LabError(f"waited {timeout_s:g} s for {event}; last seen: {last_state}")
         # A question that takes long holds up what is waited for: it is asked more seldom.
         usual_s = min(max(POLL_S, 2 * (ended - began)), LONGEST_POLL_S)
-        time.sleep(max(usual_s, pause_s))
+        time.sleep(max(usual_s, pause_s))  # between two tries of the condition, not in its place
 
 
 def run(

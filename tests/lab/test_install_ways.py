@@ -125,13 +125,19 @@ OWNERS_UNIT = "[Unit]\nRequires=docker.service\nAfter=docker.service\n[Service]\
 OWNERS_UNIT += "Type=oneshot\nRemainAfterExit=yes\nExecStart=true\n"
 
 
-@pytest.mark.parametrize(("is_asked_for", "starts"), [(False, 1), (True, 2)], ids=["idle", "used"])
+@pytest.mark.parametrize(
+    ("use", "starts"), [("none", 1), ("a-unit", 2), ("options", 2), ("a-container", 2)]
+)
 def test_an_engine_in_the_image_waits_for_its_options_unless_it_is_used(
-    lab: Lab, data: dict[str, Any], is_asked_for: bool, starts: int
+    lab: Lab, data: dict[str, Any], use: str, starts: int
 ) -> None:
     user_data = cluster.user_data(data, "server")
     machine = lab.machine("ways-engine", address="10.10.0.39", user_data=user_data)
-    if is_asked_for:
+    if use == "options":
+        machine.write(str(paths.DAEMON_JSON), '{"max-concurrent-downloads": 2}')
+    if use == "a-container":
+        (machine.volumes / "var/lib/docker/containers" / ("a" * 64)).mkdir(parents=True)
+    if use == "a-unit":
         machine.write("/etc/systemd/system/owners.service", OWNERS_UNIT)
         link = machine.root / "etc/systemd/system/multi-user.target.wants/owners.service"
         link.symlink_to("../owners.service")
@@ -139,7 +145,7 @@ def test_an_engine_in_the_image_waits_for_its_options_unless_it_is_used(
         assert machine.wait_cloud_init()["errors"] == []
         assert engine_starts(machine) == starts
         assert machine.sh("journalctl -b _PID=1").count("Reloading...") == 1, "for `install`"
-        if is_asked_for:
+        if use == "a-unit":
             assert machine.sh("systemctl is-active owners") == "active"
 
 
