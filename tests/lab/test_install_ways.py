@@ -484,10 +484,11 @@ def test_an_edited_spec_restarts_consul_once(binary: Machine) -> None:
 
     before, wanted = starts(), yaml.safe_load(binary.read(str(paths.SPEC)))
     wanted["join"] = [binary.address, "10.10.0.48"]
+    binary.sh("systemctl stop nodeagent")  # a round of its own could come before `apply`
     binary.write(str(paths.SPEC), yaml.safe_dump(wanted), 0o600)
-    made = [binary.run("nodeagent", "apply", timeout_s=90).stdout for _ in range(2)]
-    assert f"restart {paths.CONSUL_UNIT}" in made[0]
-    assert made[1].endswith("(0 changes made)\n")
+    assert f"restart {paths.CONSUL_UNIT}" in binary.run("nodeagent", "apply", timeout_s=90).stdout
+    binary.sh("systemctl start nodeagent")
+    assert binary.run("nodeagent", "apply", timeout_s=90).stdout.endswith("(0 changes made)\n")
     cluster.wait_ready([binary])
     ask = ("dig", "+short", "-p", "8600", "@127.0.0.1", "consul.service.consul")
     assert binary.run(*ask).stdout == f"{binary.address}\n"
