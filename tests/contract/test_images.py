@@ -21,7 +21,7 @@ import pytest
 import requests
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters import images as adapter_module
+from nodeagent.machine.adapters import image_registry
 from nodeagent.machine.adapters.images import Images
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.protocols import Images as Protocol
@@ -210,8 +210,8 @@ def test_a_registry_with_tls(
         (tmp_path / name).write_text(text)
     (tmp_path / "certs.d" / ELSEWHERE).mkdir(parents=True)
     (tmp_path / "certs.d" / ELSEWHERE / "other.crt").write_text(others)
-    monkeypatch.setattr(adapter_module, "CERTIFICATES", tmp_path / "certs.d")
-    monkeypatch.setattr(adapter_module, "CA_FILE", tmp_path / "trusted.pem")
+    monkeypatch.setattr(image_registry, "CERTIFICATES", tmp_path / "certs.d")
+    monkeypatch.setattr(image_registry, "CA_FILE", tmp_path / "trusted.pem")
     tls = {"certificate": str(tmp_path / "keys.pem"), "key": str(tmp_path / "keys.pem")}
     with own_network():
         run("ip", "address", "add", "10.9.9.9/32", "dev", "lo")

@@ -15,6 +15,7 @@ from tests.put_back import Fault, assert_found, copy_project
 pytestmark = [pytest.mark.full, pytest.mark.lab, needs_root]
 
 APT, IMAGES = "machine/adapters/apt.py", "machine/adapters/images.py"
+REGISTRY = "machine/adapters/image_registry.py"
 BELIEFS = (
     Fault(
         "the-engine-writes-a-containers-health-down",
@@ -76,21 +77,21 @@ BELIEFS = (
     ),
     Fault(
         "a-credential-helper-has-the-keys-of-docker-login",
-        IMAGES,
+        REGISTRY,
         "name.lower(): value",
         "name: value",
         "contract/test_images.py::test_an_account_that_a_credential_helper_keeps",
     ),
     Fault(
         "a-certificate-in-certs.d-replaces-the-machines",
-        IMAGES,
+        REGISTRY,
         "for file in (system, *authorities)",
         "for file in authorities",
         "contract/test_images.py::test_a_registry_with_tls[10.9.9.9:5000]",
     ),
     Fault(
         "a-registry-on-this-machine-has-no-tls",
-        IMAGES,
+        REGISTRY,
         'self._ask("get", f"https://{registry}/v2/")',
         'scheme = "http"',
         "contract/test_images.py::test_a_registry_with_tls[127.0.0.1:5000]",
