@@ -42,7 +42,7 @@ def make_loop(
     from nodeagent.machine.adapters.input_file import STANDARD_INPUT
     from nodeagent.machine.adapters.node import this_machine
     from nodeagent.operations import leave
-    from nodeagent.steps import STEPS
+    from nodeagent.steps.story import STEPS
 
     if arguments.spec == STANDARD_INPUT:
         raise UsageError("--spec needs a file here, for every round reads it again")
@@ -67,7 +67,7 @@ def make_loop(
 def steps_now(spec: Spec, host: Host) -> Sequence[Step]:
     """Return a node's steps; or, where the spec gives it another role, the one that comes first."""
     from nodeagent.operations import leave
-    from nodeagent.steps import STEPS
+    from nodeagent.steps.story import STEPS
     from nodeagent.steps.identity import recorded_role
 
     with contextlib.suppress(HostError):  # the step `identity` says what is wrong

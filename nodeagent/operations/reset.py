@@ -31,8 +31,9 @@ from nodeagent.machine.protocols import Host
 from nodeagent.operations import departure_state, host_firewall
 from nodeagent.spec import metadata, secrets, spec
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, consul_config, mode
+from nodeagent.steps import consul_config, mode
 from nodeagent.steps.classic import membership
+from nodeagent.steps.story import STEPS
 
 log = logging.getLogger(__name__)
 

@@ -22,12 +22,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from nodeagent import cli, steps
+from nodeagent import cli
 from nodeagent.converge import cycle
 from nodeagent.converge.changes import Change
 from nodeagent.converge.plan import Plan, Step, wait
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
+from nodeagent.steps import story
 
 DIRECTORY = Path("/run/driver")
 DIE_AFTER = DIRECTORY / "die_after"
@@ -65,7 +66,7 @@ def main() -> int:
             os.kill(os.getpid(), signal.SIGKILL)
 
     cycle.make = apply
-    steps.STEPS = tuple(held(step) if step.name == "quorum" else step for step in steps.STEPS)
+    story.STEPS = tuple(held(step) if step.name == "quorum" else step for step in story.STEPS)
     return cli.main(["run"])
 
 

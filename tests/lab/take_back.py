@@ -12,7 +12,7 @@ from nodeagent import paths
 from nodeagent.converge import cycle
 from nodeagent.machine.adapters.node import this_machine
 from nodeagent.spec import spec
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 
 
 def main() -> int:

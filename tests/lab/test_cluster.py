@@ -15,7 +15,7 @@ import yaml
 from nodeagent import paths
 from nodeagent.errors import Exit
 from nodeagent.machine.adapters.terminal import ENTER, HOME, LEAVE
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.lab import cluster, images
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine

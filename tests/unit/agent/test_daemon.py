@@ -35,7 +35,7 @@ from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.fakes import FakeClock, FakeFiles, FakeSystemd, Machine, World, make_spec
 
 SPEC_TEXT = """\

@@ -12,7 +12,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent import metrics
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.agent.test_daemon import Build, rig
 from tests.unit.agent.test_status import ABOUT, READY, STORIES, status_after
 from tests.unit.expect import assert_golden

@@ -27,7 +27,7 @@ from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import FakeClock, FakeFiles, Machine, World, make_spec
 

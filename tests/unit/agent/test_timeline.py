@@ -25,8 +25,8 @@ from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.model import Entry
 from nodeagent.machine.terminal_text import readable
-from nodeagent.steps import STEPS
 from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.story import STEPS
 from tests.unit.agent.test_status import assert_fits, jsonschema
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, FakeFiles, Machine, World, make_spec

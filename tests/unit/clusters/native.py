@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import Cycle, make, run_cycle
 from nodeagent.machine.protocols import Host
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed
 from tests.unit.fakes import Machine, World, made_once, make_spec
 

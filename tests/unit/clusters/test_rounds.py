@@ -17,7 +17,7 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import (
     MOST_ROUNDS,

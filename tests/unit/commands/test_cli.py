@@ -27,7 +27,7 @@ from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations import install
 from nodeagent.spec import secrets
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.agent.test_status import READY, STORIES, assert_fits
 from tests.unit.expect import GOLDEN, assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
@@ -729,7 +729,7 @@ def test_status_imports_a_quarter_of_the_program() -> None:
     for name in ("spec", "machine.protocols", "machine.model", "converge", "steps"):
         assert f"'nodeagent.{name}'" not in own_modules
     script = (
-        f"import sys; import nodeagent.machine.adapters.node, nodeagent.agent.daemon; print({OURS})"
+        f"import sys; import nodeagent.machine.adapters.node, nodeagent.steps.story; print({OURS})"
     )
     everything = command("-c", script).stdout.splitlines()[-1]
     assert "'nodeagent.steps'" in everything

@@ -17,7 +17,7 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import Exit, HostError, RefusedError
 from nodeagent.machine.adapters import files
 from nodeagent.machine.model import service_id
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.agent.test_status import NAMES, assert_fits
 from tests.unit.commands.test_cli import Out
 from tests.unit.expect import assert_golden

@@ -20,7 +20,7 @@ from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, NotKnownE
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import STEP_LAYERS
 from nodeagent.operations import leave
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.diagnose import cases
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.cases.consul import (

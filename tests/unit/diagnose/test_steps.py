@@ -15,7 +15,7 @@ from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.findings import Check, Facts
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import step_findings
-from nodeagent.steps import STEPS
+from nodeagent.steps.story import STEPS
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster

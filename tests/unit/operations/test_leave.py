@@ -22,8 +22,9 @@ from nodeagent.operations.departure_state import DepartureState
 from nodeagent.operations.leave import TURN, diff, leave
 from nodeagent.operations.role_change import change_role
 from nodeagent.spec import secrets
-from nodeagent.steps import STEPS, identity
+from nodeagent.steps import identity
 from nodeagent.steps.identity import former_name
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import classic_cluster, converge_classic
 from tests.unit.clusters.native import MOST_ROUNDS, cluster, converge, cycle

@@ -21,8 +21,9 @@ from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.recover import LONGEST_S, RULE, Request, recover, show
 from nodeagent.operations.recovery_changes import SetAside, StandAlone, StopEngine
-from nodeagent.steps import STEPS, access, kv_keys, swarm_record
+from nodeagent.steps import access, kv_keys, swarm_record
 from nodeagent.steps.quorum import LOST_FOR_GOOD_S
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import assert_one_swarm
 from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, made_once, make_spec

@@ -15,7 +15,8 @@ from nodeagent.errors import RefusedError
 from nodeagent.machine.model import ContainerState
 from nodeagent.operations import leave
 from nodeagent.operations.reset import check, reset
-from nodeagent.steps import STEPS, dns
+from nodeagent.steps import dns
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.classic import CLASSIC_ENGINE, MOST_ROUNDS
 from tests.unit.fakes import Machine, World, make_spec

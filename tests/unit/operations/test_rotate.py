@@ -15,7 +15,8 @@ from nodeagent.machine.model import Entry, Op
 from nodeagent.operations.rotate import Rotation
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import PURPOSES, Purpose, ServerSecrets, WorkerSecrets
-from nodeagent.steps import STEPS, access, kv_keys, quorum
+from nodeagent.steps import access, kv_keys, quorum
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed
 from tests.unit.fakes import PKI, Machine, World, made_once, make_spec
 

@@ -24,7 +24,8 @@ from nodeagent.operations import recovery_changes
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.spec import Spec
 from nodeagent.spec.worker_requests import EngineRequest, Request
-from nodeagent.steps import STEPS, swarm
+from nodeagent.steps import swarm
+from nodeagent.steps.story import STEPS
 from tests.unit.fakes import World, make_spec
 
 ROOT = Path(__file__).parents[3]

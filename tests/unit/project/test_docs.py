@@ -16,8 +16,9 @@ import yaml
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-from nodeagent import cli, steps
+from nodeagent import cli
 from nodeagent.spec import spec
+from nodeagent.steps.story import STEPS
 from tests.lab import pages
 from tools import reference
 
@@ -113,7 +114,7 @@ def test_the_first_application_has_the_same_ten_lines_on_both_pages() -> None:
 
 def test_the_readmes_picture_shows_all_steps_of_today() -> None:
     shown = re.findall(r"ok</tspan>  (\w+)", (PROJECT / "docs/demo.svg").read_text("utf-8"))
-    assert {step.name for step in steps.STEPS} <= set(shown), "run `make demo pictures`"
+    assert {step.name for step in STEPS} <= set(shown), "run `make demo pictures`"
 
 
 @pytest.mark.parametrize(

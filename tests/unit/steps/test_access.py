@@ -21,7 +21,8 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
-from nodeagent.steps import STEPS, access, kv_keys, swarm_record, token_requests
+from nodeagent.steps import access, kv_keys, swarm_record, token_requests
+from nodeagent.steps.story import STEPS
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
     NOW,

@@ -15,10 +15,11 @@ from nodeagent import paths
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.machine.model import ConsulSelf, ContainerState, Unit
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, consul, consul_config, identity, kernel, secrets
+from nodeagent.steps import consul, consul_config, identity, kernel, secrets
 from nodeagent.steps.consul import HUNG_S, LAST_SEEN, OTHER_KEYS, SYSTEM_ENGINE
 from nodeagent.steps.consul_config import render
 from nodeagent.steps.consul_state import LEAST_FREE_BYTES, ConsulState
+from nodeagent.steps.story import STEPS
 from tests.unit.expect import assert_golden, plan_lines
 from tests.unit.fakes import NOW, FakeWeb, Machine, World, make_spec
 

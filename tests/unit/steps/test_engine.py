@@ -21,9 +21,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_limits, engine_options
 from nodeagent.spec.engine_options import Options
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, dns, engine, engine_state, engine_trial
+from nodeagent.steps import dns, engine, engine_state, engine_trial
 from nodeagent.steps.engine_state import EngineState
 from nodeagent.steps.mode import Mode
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, World, make_spec

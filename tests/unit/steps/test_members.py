@@ -17,9 +17,10 @@ from nodeagent.machine.model import Entry, Member, Op, Service, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.rotate import Rotation
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, access, kv_keys, members, swarm_record
+from nodeagent.steps import access, kv_keys, members, swarm_record
 from nodeagent.steps.absence import Absence
 from nodeagent.steps.members_state import MembersState
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, World, make_spec

@@ -10,8 +10,9 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Member
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, quorum
+from nodeagent.steps import quorum
 from nodeagent.steps.quorum import QuorumState
+from nodeagent.steps.story import STEPS
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec
 

@@ -13,9 +13,10 @@ from nodeagent.converge.cycle import make, run_cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.steps import STEPS, restart
+from nodeagent.steps import restart
 from nodeagent.steps.engine_state import Pending
 from nodeagent.steps.restart import RestartState
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
 from tests.unit.clusters.native import cluster, converge

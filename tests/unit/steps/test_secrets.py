@@ -22,8 +22,9 @@ from nodeagent.spec.secrets import (
     gossip_key,
     new,
 )
-from nodeagent.steps import STEPS, secrets
+from nodeagent.steps import secrets
 from nodeagent.steps.secrets import SecretsState
+from nodeagent.steps.story import STEPS
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, PKI, Machine, World, make_spec, server_secrets, worker_secrets
 

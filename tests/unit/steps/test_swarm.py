@@ -10,10 +10,11 @@ from nodeagent import paths
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.machine.model import EngineInfo, Entry, SwarmInfo, Unit
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import STEPS, swarm
+from nodeagent.steps import swarm
 from nodeagent.steps.classic import membership
 from nodeagent.steps.mode import Mode
 from nodeagent.steps.native_state import NativeState
+from nodeagent.steps.story import STEPS
 from nodeagent.steps.swarm import SwarmState
 from tests.unit.clusters.native import converge
 from tests.unit.expect import plan_lines

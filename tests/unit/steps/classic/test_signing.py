@@ -24,9 +24,10 @@ from nodeagent.operations.rotate import Rotation
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import PURPOSES, NodeTokens, ServerSecrets
 from nodeagent.spec.worker_requests import EngineRequest, request_id
-from nodeagent.steps import STEPS, access, kv_keys
+from nodeagent.steps import access, kv_keys
 from nodeagent.steps.classic import membership, port, signing
 from nodeagent.steps.engine_state import Pending
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
