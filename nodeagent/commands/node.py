@@ -27,6 +27,14 @@ def need_root(verb: str) -> None:
         raise NotRootError(f"{verb} needs root: sudo nodeagent {verb}")
 
 
+def need_spec_file(arguments: argparse.Namespace) -> None:
+    """Raise UsageError if the spec is to come from standard input."""
+    from nodeagent.machine.adapters.input_file import STANDARD_INPUT
+
+    if arguments.spec == STANDARD_INPUT:
+        raise UsageError("--spec needs a file here, for every round reads it again")
+
+
 def make_loop(
     arguments: argparse.Namespace,
     listener: status.Listener | None = None,
@@ -39,13 +47,11 @@ def make_loop(
     only the verb `run` writes it.
     """
     from nodeagent.agent import daemon, status
-    from nodeagent.machine.adapters.input_file import STANDARD_INPUT
     from nodeagent.machine.adapters.node import this_machine
     from nodeagent.operations import leave
     from nodeagent.steps.story import STEPS
 
-    if arguments.spec == STANDARD_INPUT:
-        raise UsageError("--spec needs a file here, for every round reads it again")
+    need_spec_file(arguments)
     turn = None
     if not steps:
         steps = STEPS
@@ -67,8 +73,8 @@ def make_loop(
 def steps_now(spec: Spec, host: Host) -> Sequence[Step]:
     """Return a node's steps; or, where the spec gives it another role, the one that comes first."""
     from nodeagent.operations import leave
-    from nodeagent.steps.story import STEPS
     from nodeagent.steps.identity import recorded_role
+    from nodeagent.steps.story import STEPS
 
     with contextlib.suppress(HostError):  # the step `identity` says what is wrong
         present_role = recorded_role(host.files.read(paths.IDENTITY))

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
 from nodeagent.commands.diagnose import cause_of_trouble
-from nodeagent.commands.node import is_final, look_at_steps, make_loop, need_root
+from nodeagent.commands.node import is_final, look_at_steps, make_loop, need_root, need_spec_file
 from nodeagent.commands.plan import look_ahead
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine import json_text
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from nodeagent.discovery.everywhere import Publisher
     from nodeagent.discovery.registrar import Registrar
     from nodeagent.machine.protocols import Files
+    from nodeagent.spec.spec import Spec
 
 # For so long at most, the way to a ready node has the processor to itself.
 HEAD_START_S = 5.0
@@ -106,6 +107,20 @@ def _once_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
     return note_and_go_on
 
 
+def _load_spec(arguments: argparse.Namespace) -> Spec:
+    """Return the spec; systemd is told of a SpecError, too."""
+    from nodeagent.spec import spec
+
+    need_spec_file(arguments)
+    try:
+        return spec.load(arguments.spec, spec.Spec)
+    except SpecError as error:
+        from nodeagent.machine.adapters.node import this_machine
+
+        this_machine().systemd.notify(STATUS=f"blocked: {error.sentence}")
+        raise
+
+
 def run(arguments: argparse.Namespace) -> int:
     """Run the agent until systemd ends it.
 
@@ -117,13 +132,13 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.adapters import ahead, openssl
 
     openssl.leave_out()  # before anything imports it
+    node_spec = _load_spec(arguments)  # first: an image boots without one, beside cloud-init
     ahead.ask()
     from nodeagent.agent import backups, daemon, farewell, pictures, rows, sharing, timeline
     from nodeagent.discovery import edge
     from nodeagent.machine.adapters import steps_socket
     from nodeagent.machine.adapters.node import this_machine
     from nodeagent.machine.adapters.notices import Notices
-    from nodeagent.spec import spec
     from nodeagent.steps.kv_keys import Keys
 
     loop = make_loop(arguments)
@@ -132,11 +147,6 @@ def run(arguments: argparse.Namespace) -> int:
     with host.files.try_lock(paths.ALIVE) as is_ours:
         if not is_ours:
             raise HostError("run beside", "another nodeagent", f"it holds {paths.ALIVE}")
-        try:
-            node_spec = spec.load(arguments.spec, spec.Spec)
-        except SpecError as error:
-            host.systemd.notify(STATUS=f"blocked: {error.sentence}")
-            raise
         keys = Keys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)

@@ -758,28 +758,50 @@ def test_where_the_agent_tells_its_steps_nothing_heavy_is_loaded(tmp_path: Path)
     assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"
 
 
-def test_run_loads_what_diagnoses_only_when_in_trouble(tmp_path: Path) -> None:
+def after_run(spec: Path, expression: str) -> str:
+    """Exit code and value, in a new process whose `run` ends before its first round."""
     script = (
         "import sys; from pathlib import Path; from nodeagent import cli, paths\n"
         "from nodeagent.commands import run\n"
-        f"run.need_root = lambda _: None; paths.ALIVE = Path({str(tmp_path / 'alive')!r})\n"
-        "code = cli.main(['run', '--spec', '/none'])\n"
-        "names = ('nodeagent.agent.daemon', 'nodeagent.diagnose')\n"
-        "print(int(code), *(name in sys.modules for name in names))"
-    )
-    assert command("-c", script).stdout.splitlines()[-1] == f"{int(Exit.BAD_SPEC)} True False"
-
-
-def test_run_has_the_process_with_keys_begin_before_it_needs_it(tmp_path: Path) -> None:
-    script = (
-        "from pathlib import Path; from nodeagent import cli, paths\n"
-        "from nodeagent.commands import run\n"
-        f"run.need_root = lambda _: None; paths.ALIVE = Path({str(tmp_path / 'alive')!r})\n"
-        "cli.main(['run', '--spec', '/none'])\n"
+        "run.need_root = lambda _: None; paths.ALIVE = Path('/dev/null/alive')\n"
+        f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
         "from nodeagent.machine.adapters import ahead\n"
-        "print(ahead.WITH_KEYS.running is not None)"
+        f"print(int(code), {expression})"
     )
-    assert command("-c", script).stdout.splitlines()[-1] == "True"
+    return command("-c", script).stdout.splitlines()[-1]
+
+
+HAS_STEPS = "'nodeagent.steps.story' in sys.modules"
+HAS_KEYS = "ahead.WITH_KEYS.running is not None"
+
+
+def test_run_loads_what_diagnoses_only_when_in_trouble(spec: Path) -> None:
+    said = after_run(spec, f"{HAS_STEPS}, 'nodeagent.diagnose' in sys.modules")
+    assert said == f"{int(Exit.WAITING)} True False"
+
+
+def test_run_has_the_process_with_keys_begin_before_it_needs_it(spec: Path) -> None:
+    assert after_run(spec, HAS_KEYS) == f"{int(Exit.WAITING)} True"
+
+
+def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
+    """So it runs at each first boot of an image, and takes the processor from cloud-init."""
+    said = after_run(Path("/none"), f"{HAS_STEPS}, {HAS_KEYS}")
+    assert said == f"{int(Exit.BAD_SPEC)} False False"
+
+
+@pytest.mark.parametrize("module", ["operations.install", "agent.before_daemons"])
+def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
+    script = f"import sys, nodeagent.{module}; print('nodeagent.steps.swarm' in sys.modules)"
+    assert command("-c", script).stdout == "False\n"
+
+
+def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
+    script = (
+        "import sys; from nodeagent.machine.adapters import images\n"
+        "print({'docker', 'requests'} & set(sys.modules))"
+    )
+    assert command("-c", script).stdout == "set()\n"
 
 
 def test_the_test_of_imports_can_see_them() -> None:
