@@ -81,6 +81,7 @@ PORTS_UNIT = "nodeagent-ports.service"  # the step `ports` writes it
 UPDATE_UNIT = "nodeagent-update.service"
 PICTURE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
 ROWS_UNIT = "nodeagent-rows.service"  # likewise
+COMPILE_UNIT = "nodeagent-compile.service"  # likewise
 FAREWELL_UNIT = "nodeagent-farewell.service"  # likewise
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"

@@ -26,8 +26,19 @@ def add_to(verbs: Any) -> None:
 def run(_arguments: argparse.Namespace) -> int:
     """Return 0, whether the node is well or not."""
     need_root("picture")
+    _compile_what_is_left()
     keep(is_meant=False)
     return Exit.OK
+
+
+def _compile_what_is_left() -> None:
+    """After a power cut at the first boot, or with a newer Python: the agent cannot do it."""
+    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.operations.install import running_program
+
+    program = running_program()
+    if program.is_self_contained:
+        this_machine().files.compile(program.source)
 
 
 def make_context(**comparison: Any) -> Context:

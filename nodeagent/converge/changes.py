@@ -269,14 +269,16 @@ class RunBeside:
     purpose: str  # completes "it is to …"
     command: tuple[str, ...]
     properties: tuple[str, ...] = ()  # of the unit, as NAME=VALUE
+    waits: bool = True  # until it has started, which is after the agent has
 
     def __str__(self) -> str:
         return self.purpose
 
     def apply(self, host: Host) -> None:
         properties = [f"PartOf={paths.AGENT_UNIT}", f"After={paths.AGENT_UNIT}", *self.properties]
+        no_block = () if self.waits else ("--no-block",)
         host.systemd.execute(
-            *("systemd-run", "--quiet", "--collect", f"--unit={self.unit}"),
+            *("systemd-run", "--quiet", "--collect", *no_block, f"--unit={self.unit}"),
             f"--description=nodeagent: {self.purpose}",
             *(f"--property={each}" for each in properties),
             *self.command,

@@ -16,7 +16,7 @@ import hashlib
 import logging
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
@@ -35,7 +35,7 @@ from nodeagent.converge.changes import (
 )
 from nodeagent.errors import HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.protocols import Host
-from nodeagent.operations import host_firewall
+from nodeagent.operations import bytecode, host_firewall
 from nodeagent.spec import document, secrets, spec
 from nodeagent.spec.secrets import Secrets, ServerSecrets
 from nodeagent.spec.spec import Spec
@@ -154,16 +154,11 @@ def install(
         new_secrets = _secrets_to_install(host, secrets_source, secrets_owner)
 
     program = program or running_program()
-    if program.is_self_contained:
-        # The agent cannot write to /opt, and would compile all it imports at every start.
-        host.files.compile(program.source)
     changes: list[Change] = []
     if node is not None and start:
         changes += host_firewall.openings(node, host)
     changes += plan(host, spec_text, new_secrets, start=start, program=program)
-    for change in changes:
-        log.info("%s", change)
-        change.apply(host)
+    _make(changes, host, program)
     if program.needs:
         directories = map(str, program.needs)
         log.warning(
@@ -173,6 +168,20 @@ def install(
             paths.PROGRAM,
         )
     return tuple(changes)
+
+
+def _make(changes: Sequence[Change], host: Host, program: Program) -> None:
+    """Make the changes, and see that a release's modules are compiled."""
+    is_first_start = StartAgent() in changes and not host.files.exists(paths.LAUNCHER)
+    if program.is_self_contained and is_first_start:
+        bytecode.compile_agent(host, program.source)
+    elif program.is_self_contained:
+        host.files.compile(program.source)
+    for change in changes:
+        log.info("%s", change)
+        change.apply(host)
+    if program.is_self_contained and is_first_start:
+        bytecode.compile_beside(host, program.python, program.target)
 
 
 def _refuse_older_program(identity_record: str | None) -> None:

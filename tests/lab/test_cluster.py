@@ -116,6 +116,15 @@ def test_no_agent_keeps_openssl_in_its_memory(four: list[Machine]) -> None:
         assert "libcrypto" not in loaded, machine.name
 
 
+def test_all_modules_are_compiled_beside_the_first_agent(four: list[Machine]) -> None:
+    machine = four[0]
+    unit = paths.COMPILE_UNIT
+    wait_until(lambda: machine.sh(f"systemctl is-active {unit} || :") == "inactive", 60, "its end")
+    assert "Started" in machine.sh(f"journalctl --output=cat --unit={unit}")
+    library = cluster.inside(machine, f"{paths.PROGRAM}/lib")
+    assert len(list(library.rglob("*.pyc"))) == len(list(library.rglob("*.py"))) > 500
+
+
 def test_the_images_engine_has_started_once(four: list[Machine]) -> None:
     assert [restarts_of(machine) for machine in four] == [0] * len(four)
 

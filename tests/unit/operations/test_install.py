@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 
 from nodeagent import __version__, paths
-from nodeagent.errors import Exit, RefusedError, Secret, SpecError, UsageError
+from nodeagent.errors import Exit, HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
@@ -70,6 +70,7 @@ class Node:
     files: Disk = field(default_factory=Disk)
     starts: int = 0
     reloads: int = 0
+    executed: list[tuple[str, ...]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         for program in (VENV, NEWER, RELEASE):
@@ -111,6 +112,11 @@ class Node:
         self.booted()
         assert name == paths.AGENT_UNIT
         self.starts += 1
+
+    def execute(self, *command: str) -> None:
+        self.booted()
+        assert self.starts, "it would wait for an agent that does not come"
+        self.executed.append(command)
 
     def booted(self) -> None:
         if not self.is_booted:
@@ -566,6 +572,51 @@ def test_a_release_is_compiled_before_it_is_copied() -> None:
     assert node.files.read(RELEASE.target / "nodeagent/cli.py") == str(RELEASE.source)
     install.install(node.host, None, program=VENV)
     assert compiled == [RELEASE.source], "a venv or a checkout is its owner's"
+
+
+class Compiled(Disk):
+    """Notes what is compiled."""
+
+    directories_compiled: tuple[Path, ...] = ()
+
+    def compile(self, directory: Path) -> None:
+        self.directories_compiled += (directory,)
+
+
+def install_release(node: Node, tmp_path: Path, *, start: bool = True) -> tuple[Path, ...]:
+    """Return what this has compiled before it has ended."""
+    assert isinstance(node.files, Compiled)
+    node.files.directories_compiled = ()
+    (tmp_path / "node.yaml").write_text(SPEC)
+    install.install(node.host, tmp_path / "node.yaml", start=start, program=RELEASE)
+    return node.files.directories_compiled
+
+
+def test_a_new_machine_starts_its_agent_before_all_is_compiled(tmp_path: Path) -> None:
+    node = Node(files=Compiled())
+    compiled = install_release(node, tmp_path)
+    assert RELEASE.source / "nodeagent/steps" in compiled
+    assert RELEASE.source not in compiled
+    [command] = node.executed
+    assert "--no-block" in command, "systemd may hold the agent back until cloud-init has ended"
+    assert command[-4:] == ("-m", "compileall", "-qq", str(RELEASE.target))
+    assert install_release(node, tmp_path) == (RELEASE.source,), "an upgrade is in no hurry"
+    assert node.executed == [command]
+
+
+@pytest.mark.parametrize(("is_booted", "start"), [(False, True), (True, False)])
+def test_an_image_has_all_compiled(tmp_path: Path, is_booted: bool, start: bool) -> None:
+    node = Node(is_booted, Compiled())
+    assert install_release(node, tmp_path, start=start) == (RELEASE.source,)
+    assert node.executed == []
+
+
+def test_what_systemd_does_not_compile_install_does(tmp_path: Path) -> None:
+    class Refusing(Node):
+        def execute(self, *command: str) -> None:
+            raise HostError("run", command[0], "Unknown assignment: CPUWeight=1")
+
+    assert install_release(Refusing(files=Compiled()), tmp_path)[-1] == RELEASE.target
 
 
 # -- the parts that touch real files
