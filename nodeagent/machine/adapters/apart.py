@@ -13,6 +13,7 @@ import select
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import IO, Any
@@ -20,6 +21,9 @@ from typing import IO, Any
 from nodeagent.errors import HostError
 
 IDLE_S = 5.0  # after which the process ends
+# On a slow or busy machine it stays longer, or it would be started again for each step.
+IDLE_PER_START = 20  # times as long as its imports have taken
+LONGEST_IDLE_S = 120.0
 ALIVE_S = 1.0  # between two calls of `alive` while an answer is awaited
 MOST_REMEMBERED = 500
 
@@ -142,12 +146,14 @@ def _new_process(first: str) -> subprocess.Popen[bytes]:
 
 
 def serve(first: str) -> None:
-    """Answer the questions on standard input, until there has been none for IDLE_S."""
+    """Answer the questions on standard input, until there has been none for a while."""
+    began = time.monotonic()
     if first:
         importlib.import_module(first)
+    idle_s = min(max(IDLE_S, IDLE_PER_START * (time.monotonic() - began)), LONGEST_IDLE_S)
     adapters: dict[tuple[str, str], Any] = {}
     questions, answers = sys.stdin.buffer, sys.stdout.buffer
-    while _is_readable(questions, IDLE_S):
+    while _is_readable(questions, idle_s):
         try:
             module, name, method, values, named = pickle.load(questions)
         except EOFError:  # the agent has ended

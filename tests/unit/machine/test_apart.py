@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -113,6 +114,18 @@ def test_it_ends_when_it_has_nothing_to_do() -> None:
     process = adapter._process.running
     assert process is not None
     wait_until(lambda: process.returncode == 0, 10 * apart.IDLE_S, "the process to end")
+
+
+@pytest.mark.parametrize(("start_s", "idle_s"), [(0.1, 5.0), (2.0, 40.0), (60.0, 120.0)])
+def test_what_was_slow_to_start_stays_longer(
+    start_s: float, idle_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits = []
+    clock = SimpleNamespace(monotonic=iter((0.0, start_s)).__next__)
+    monkeypatch.setattr(apart, "time", clock)
+    monkeypatch.setattr(apart, "_is_readable", lambda _, within_s: waits.append(within_s))
+    apart.serve("json")
+    assert waits == [idle_s]
 
 
 def test_who_waits_is_alive() -> None:
