@@ -7,7 +7,7 @@ once fail in turn. So the others leave a new request to Consul's leader for a mo
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from nodeagent import paths
@@ -24,6 +24,8 @@ from nodeagent.steps.identity import NODE_NAME
 from nodeagent.steps.patience import noted_s
 
 LEADER_FIRST_S = 2.0  # its agent may be stopped or paused
+EACH_MORE_S = 0.5  # where many ask at once, servers that help repeat its work and slow it down
+LONGEST_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -62,8 +64,8 @@ def observe(
     return replace(requests, to_answer=tuple(unsealed))
 
 
-def _leave_to_leader(spec: Spec, host: Host, new: Iterable[ReceivedRequest]) -> OpenRequests:
-    """Leave these to the leader until the oldest is overdue: no later one puts that off."""
+def _leave_to_leader(spec: Spec, host: Host, new: Sequence[ReceivedRequest]) -> OpenRequests:
+    """Leave these to the leader until the oldest is overdue, after LONGEST_S at most."""
     if host.consul.leader().partition(":")[0] == address_of(spec, host):
         return OpenRequests()
     oldest = min(request.index for request in new)
@@ -73,7 +75,8 @@ def _leave_to_leader(spec: Spec, host: Host, new: Iterable[ReceivedRequest]) -> 
     if since_s is None or not note.endswith(f" {oldest}"):
         write = WriteFile(paths.REQUEST_SEEN, f"{now_s:.3f} {oldest}", 0o600)
         return OpenRequests(are_left_to_leader=True, notes=(write,))
-    return OpenRequests(are_left_to_leader=now_s - since_s < LEADER_FIRST_S)
+    patience_s = min(LEADER_FIRST_S + EACH_MORE_S * (len(new) - 1), LONGEST_S)
+    return OpenRequests(are_left_to_leader=now_s - since_s < patience_s)
 
 
 def _of_living_members(

@@ -364,7 +364,9 @@ def test_several_servers_admit_a_node_once() -> None:
     ]
 
 
-def test_a_request_is_left_to_consuls_leader_but_not_for_long() -> None:
+def test_a_request_is_left_to_consuls_leader_but_not_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = World()
     for number in (1, 2, 3):
         world.machine(make_spec(), f"10.10.0.1{number}")
@@ -379,8 +381,14 @@ def test_a_request_is_left_to_consuls_leader_but_not_for_long() -> None:
     assert (left.is_ready, left.is_pending) == (True, True)
     assert "do admit worker22" not in plan(follower)
     follower.host.clock.wait(token_requests.LEADER_FIRST_S)
-    ask(world, "server11")  # a later one does not put it off
     assert "do admit worker22" in plan(follower)
+    ask(world, "server11")
+    assert "do admit worker22" not in plan(follower), "the leader has more to do now"
+    follower.host.clock.wait(token_requests.EACH_MORE_S)
+    assert "do admit worker22" in plan(follower), "a later one does not begin the wait anew"
+    monkeypatch.setattr(token_requests, "EACH_MORE_S", 3600.0)
+    follower.host.clock.wait(token_requests.LONGEST_S)
+    assert "do admit worker22" in plan(follower), "however many there are"
 
 
 # -- newer secrets
