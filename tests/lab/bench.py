@@ -11,12 +11,14 @@ import argparse
 import contextlib
 import itertools
 import os
+import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from tests.lab import classic, cluster, first_boot, fleet, images, load, native, releases, thousand
@@ -523,11 +525,24 @@ PARTS: Mapping[str, Part] = {
 }
 
 
+def others_at_work() -> float:
+    """How many other threads want a processor, as the mean of a second.
+
+    The kernel's load average would count the machines of the part before, minutes after their end.
+    """
+    counts = []
+    for _ in range(20):
+        time.sleep(0.05)  # between two samples
+        running, _ = Path("/proc/loadavg").read_text("ascii").split()[3].split("/")
+        counts.append(int(running) - 1)
+    return statistics.mean(counts)
+
+
 def measure(lab: Lab, names: Sequence[str], options: Options) -> None:
     """Measure these parts, which need the same machines, and save what comes."""
     if not names:
         return
-    busy = os.getloadavg()[0]
+    busy = others_at_work()
     with PARTS[names[0]].booted(lab, options) as machines:
         for name in names:
             print(f"{options.column(name)}:", flush=True)

@@ -39,7 +39,7 @@ class Table:
 def merged(results: dict[str, Any], table: Table, busy: float) -> dict[str, Any]:
     """The results of earlier runs with the values of this table in place of their own.
 
-    `busy` is the box's load average before the measurement.
+    `busy` is the box's load before the measurement.
     """
     rows = results.get(table.title, {}).get("rows", {})
     for row, columns in table.rows.items():
