@@ -87,10 +87,9 @@ def markdown(results: Mapping[str, Any]) -> str:
     lines = [
         "# Measured",
         "",
-        "Written by `make bench`, with [the same as JSON](bench.json). Each cell has the median, "
-        "then in brackets the least and the most, then how many times as much it is as the column "
-        "in italics, with what nine of ten draws from the rounds give (bootstrap). The load is "
-        "how many other programs wanted the box's "
+        "Written by `make bench`, with [the same as JSON](bench.json). Each cell has the median "
+        "(least to most), then its ratio to the column in italics, with what nine of ten draws "
+        "from the rounds give (bootstrap). The load is how many other programs wanted the box's "
         f"{os.cpu_count()} processors beforehand: seconds suffer from it, ratios less, counts "
         "hardly.",
     ]
