@@ -18,7 +18,7 @@ AGENTS_FOLDERS = ("agent", "converge", "discovery", "steps")
 
 
 def compile_agent(host: Host, packages: Path) -> None:
-    """`packages` is the directory that has the package `nodeagent`."""
+    """Compile what every agent loads; `packages` is the directory that has `nodeagent`."""
     for folder in AGENTS_FOLDERS:
         host.files.compile(packages / "nodeagent" / folder)
 
@@ -27,8 +27,10 @@ def compile_beside(host: Host, python: str, packages: Path) -> None:
     """Have all that is left compiled, and do not wait for it; the verb `picture` makes up."""
     command = (python, "-IS", "-m", "compileall", "-qq", str(packages))
     # The weight counts where systemd gives each unit its share of the processors, else Nice does.
-    idle = ("CPUWeight=1", "Nice=19", "SuccessExitStatus=1")
+    idle = ("CPUWeight=1", "Nice=19")
+    lenient = "SuccessExitStatus=1"  # compileall's, when it has had to leave a module out
+    purpose = "compile its modules"
     try:
-        RunBeside(paths.COMPILE_UNIT, "compile its modules", command, idle, waits=False).apply(host)
+        RunBeside(paths.COMPILE_UNIT, purpose, command, (*idle, lenient), waits=False).apply(host)
     except HostError:
         host.files.compile(packages)

@@ -158,7 +158,7 @@ def install(
     if node is not None and start:
         changes += host_firewall.openings(node, host)
     changes += plan(host, spec_text, new_secrets, start=start, program=program)
-    _make(changes, host, program)
+    _apply_and_compile(changes, host, program)
     if program.needs:
         directories = map(str, program.needs)
         log.warning(
@@ -170,17 +170,18 @@ def install(
     return tuple(changes)
 
 
-def _make(changes: Sequence[Change], host: Host, program: Program) -> None:
+def _apply_and_compile(changes: Sequence[Change], host: Host, program: Program) -> None:
     """Make the changes, and see that a release's modules are compiled."""
     is_first_start = StartAgent() in changes and not host.files.exists(paths.LAUNCHER)
-    if program.is_self_contained and is_first_start:
+    is_rest_deferred = program.is_self_contained and is_first_start
+    if is_rest_deferred:
         bytecode.compile_agent(host, program.source)
     elif program.is_self_contained:
         host.files.compile(program.source)
     for change in changes:
         log.info("%s", change)
         change.apply(host)
-    if program.is_self_contained and is_first_start:
+    if is_rest_deferred:
         bytecode.compile_beside(host, program.python, program.target)
 
 

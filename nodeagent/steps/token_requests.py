@@ -25,7 +25,7 @@ from nodeagent.steps.patience import noted_s
 
 LEADER_FIRST_S = 2.0  # its agent may be stopped or paused
 EACH_MORE_S = 0.5  # where many ask at once, servers that help repeat its work and slow it down
-LONGEST_S = 10.0
+LONGEST_LEADER_FIRST_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ def observe(
 
 
 def _leave_to_leader(spec: Spec, host: Host, new: Sequence[ReceivedRequest]) -> OpenRequests:
-    """Leave these to the leader until the oldest is overdue, after LONGEST_S at most."""
+    """Leave these to the leader until the oldest is overdue; the more there are, the later."""
     if host.consul.leader().partition(":")[0] == address_of(spec, host):
         return OpenRequests()
     oldest = min(request.index for request in new)
@@ -75,7 +75,7 @@ def _leave_to_leader(spec: Spec, host: Host, new: Sequence[ReceivedRequest]) -> 
     if since_s is None or not note.endswith(f" {oldest}"):
         write = WriteFile(paths.REQUEST_SEEN, f"{now_s:.3f} {oldest}", 0o600)
         return OpenRequests(are_left_to_leader=True, notes=(write,))
-    patience_s = min(LEADER_FIRST_S + EACH_MORE_S * (len(new) - 1), LONGEST_S)
+    patience_s = min(LEADER_FIRST_S + EACH_MORE_S * (len(new) - 1), LONGEST_LEADER_FIRST_S)
     return OpenRequests(are_left_to_leader=now_s - since_s < patience_s)
 
 

@@ -35,6 +35,7 @@ VERBS = ("--help", "status", "plan", "diagnose")
 BACK_S = 240  # the time-out of a cluster's return after reboots and power cuts
 ALL_BACK_S = 1200  # of a whole fleet
 CONTAINERS = 200
+LOAD_SAMPLES = 20
 FRESH_ROUNDS = 3  # in each round: a new cluster takes little time, and its election varies much
 
 
@@ -529,10 +530,12 @@ def others_at_work() -> float:
     """How many other threads want a processor, as the mean of a second.
 
     The kernel's load average would count the machines of the part before, minutes after their end.
+    Its other figure is that of an instant, so samples are spread over the second: nothing is waited
+    for here.
     """
     counts = []
-    for _ in range(20):
-        time.sleep(0.05)  # between two samples
+    for _ in range(LOAD_SAMPLES):
+        time.sleep(1 / LOAD_SAMPLES)  # the interval of the measurement
         running, _ = Path("/proc/loadavg").read_text("ascii").split()[3].split("/")
         counts.append(int(running) - 1)
     return statistics.mean(counts)

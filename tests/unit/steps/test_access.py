@@ -387,7 +387,7 @@ def test_a_request_is_left_to_consuls_leader_but_not_for_long(
     follower.host.clock.wait(token_requests.EACH_MORE_S)
     assert "do admit worker22" in plan(follower), "a later one does not begin the wait anew"
     monkeypatch.setattr(token_requests, "EACH_MORE_S", 3600.0)
-    follower.host.clock.wait(token_requests.LONGEST_S)
+    follower.host.clock.wait(token_requests.LONGEST_LEADER_FIRST_S)
     assert "do admit worker22" in plan(follower), "however many there are"
 
 
