@@ -22,6 +22,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
+    DisableUnit,
     Fetch,
     OrPull,
     ReloadUnits,
@@ -163,10 +164,12 @@ def _with_runtime(spec: Spec, state: ConsulState, host: Host) -> ConsulState:
             drop_in=host.files.read(paths.SYSTEM_ENGINE_DROP_IN),
             metadata=consul_metadata.observe(host),
         )
+    in_engine = host.files.read(paths.CONSUL_IN_ENGINE)
     state = dataclasses.replace(
         state,
         stays=consul_runtime.stays(spec, host),
-        is_leaving=bool(host.files.read(paths.CONSUL_IN_ENGINE)),
+        is_leaving=bool(in_engine),
+        is_in_the_way=in_engine is not None and host.systemd.unit(paths.CONSUL_UNIT).is_active,
     )
     if not state.unit.is_active:
         return state
@@ -289,6 +292,8 @@ def _forget_absence(spec: Spec, state: ConsulState) -> Plan:
 
 def _run_container(spec: Spec, state: ConsulState, config: str) -> Plan:
     """Have the container run, made for this configuration."""
+    if state.is_in_the_way:  # started by a round that had begun before the System Engine
+        return change(DisableUnit(paths.CONSUL_UNIT))
     # While the System Engine is down (a restart, a crash), our own Consul outlives it.
     may_be_ours = state.config is not None and not state.engine_answers
     if state.agent and not _is_running(state.container) and not may_be_ours:

@@ -34,6 +34,7 @@ class ConsulState:
     container: ContainerState | None = None
     stays: bool = True  # in the System Engine, also after the next boot
     is_leaving: bool = False  # that Engine with the next boot, or could not be made ready for it
+    is_in_the_way: bool = False  # systemd runs it, though it is in that Engine until the next boot
     archive: Path | None = None  # of the image, if there is one, whether the spec names it or not
     is_archive_recorded: bool = True  # else it would stay when another image comes
     program_of: str | None = None  # under systemd: what the installed program was made from

@@ -8,8 +8,10 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.consul_changes import recorded_archive
+from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import HostError
 from nodeagent.steps import consul
+from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed
 from tests.unit.clusters.classic import classic_cluster
 from tests.unit.clusters.native import assert_one_swarm, cluster, converge, cycle
@@ -133,6 +135,19 @@ def test_an_older_release_has_it_in_the_system_engine_again() -> None:
     reboot(machine)
     converge(world)
     assert machine.systemd.unit(paths.CONSUL_UNIT).is_active
+
+
+def test_a_round_that_has_not_seen_the_system_engine_start_is_made_good() -> None:
+    world = cluster(workers=1)
+    converge(world)
+    machine = world.machines["worker21"]
+    former_spec = machine.spec
+    machine.systemd.start(paths.SYSTEM_ENGINE_UNIT)
+    run_cycle(former_spec, machine.host, STEPS, lambda _: None)
+    assert machine.systemd.unit(paths.CONSUL_UNIT).is_active
+    converge(world)
+    assert machine.system_engine.has_running("consul")
+    assert not machine.systemd.unit(paths.CONSUL_UNIT).is_active
 
 
 def test_a_program_that_needs_its_image_stays_with_it() -> None:
