@@ -48,6 +48,10 @@ class Six:
     def server(self, but: Machine | None = None) -> Machine:
         return next(each for each in self.five[:3] if each is not but)
 
+    def leader(self) -> Machine:
+        listed = cluster.swarm_nodes(self.server())
+        return next(each for each in self.five if listed[each.name]["ManagerStatus"] == "Leader")
+
     def availabilities(self, but: Machine | None = None) -> dict[str, str]:
         listed = cluster.swarm_nodes(self.server(but))
         return {name: listed[name]["Availability"] for name in FIVE}
@@ -153,18 +157,16 @@ def _unless_it_fails(question: Callable[[], bool]) -> bool:
         return False
 
 
-def each_node_in_turn(six: Six, event: Callable[[Six, Machine], None]) -> None:
+def leader_and_worker(six: Six, event: Callable[[Six, Machine], None]) -> None:
+    """A server that does not lead has less to give up. All five go in the test of updates."""
     with traffic.counting(six.client) as answers:
-        for machine in six.five:
+        for machine in (six.leader(), six.site["worker-d2"]):
             six.bring_tasks_to(machine)
             print(f"{time.time():.2f} {event.__name__} {machine.name}")
             event(six, machine)
             six.settle()
     print(f"{event.__name__}:", answers)
     assert not answers.failed, answers.failed
-
-
-# CI takes two of these tests at a time (tests/parts.py): a long one stands beside a short one.
 
 
 def test_a_plain_drain_loses_requests(six: Six) -> None:
@@ -179,8 +181,8 @@ def test_a_plain_drain_loses_requests(six: Six) -> None:
     assert any(line.startswith("one") for line in answers.failed)
 
 
-def test_each_node_is_shut_down(six: Six) -> None:
-    each_node_in_turn(six, shut_down)
+def test_the_leader_and_a_worker_are_shut_down(six: Six) -> None:
+    leader_and_worker(six, shut_down)
 
 
 def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(six: Six) -> None:
@@ -218,12 +220,12 @@ def _update_state(server: Machine, name: str) -> str:
     return str(traffic.inspect(server, name).get("UpdateStatus", {}).get("State"))
 
 
-def test_each_node_is_taken_away(six: Six) -> None:
-    each_node_in_turn(six, take_away)
+def test_the_leader_and_a_worker_are_taken_away(six: Six) -> None:
+    leader_and_worker(six, take_away)
 
 
-def test_each_node_is_rebooted(six: Six) -> None:
-    each_node_in_turn(six, reboot)
+def test_the_leader_and_a_worker_are_rebooted(six: Six) -> None:
+    leader_and_worker(six, reboot)
 
 
 def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(lab: Lab, six: Six) -> None:

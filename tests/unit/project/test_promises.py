@@ -92,8 +92,8 @@ SHOWN_BY = {
             drain::services_whose_new_tasks_never_get_healthy_keep_their_old_ones
             drain::what_may_not_run_twice_or_elsewhere_ends_with_the_drain""",
         "Shutdown and reboot": """
-            drain::each_node_is_shut_down
-            drain::each_node_is_rebooted""",
+            drain::the_leader_and_a_worker_are_shut_down
+            drain::the_leader_and_a_worker_are_rebooted""",
         "Remove a node": """
             leave::a_worker_leaves_and_its_tasks_move
             leave::one_of_three_servers_may_leave_and_the_next_one_when_told
@@ -103,7 +103,7 @@ SHOWN_BY = {
             reset::by_force_killed_in_the_middle""",
         "Groups of workers": """
             group::it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left
-            drain::each_node_is_taken_away""",
+            drain::the_leader_and_a_worker_are_taken_away""",
         "Balance": "group::a_node_that_comes_gets_its_labels_and_its_share",
         "Labels": "group::a_node_that_comes_gets_its_labels_and_its_share",
         "Change a role or an address": """

@@ -20,8 +20,8 @@ SHOWN_BY = {
         lab/test_pause.py""",
     "Machines reboot": """
         lab/test_cluster.py::test_a_rebooted_server_returns_by_itself
-        lab/test_drain.py::test_each_node_is_rebooted
-        lab/test_drain.py::test_each_node_is_shut_down
+        lab/test_drain.py::test_the_leader_and_a_worker_are_rebooted
+        lab/test_drain.py::test_the_leader_and_a_worker_are_shut_down
         lab/test_power.py
         lab/test_soak.py""",
     "The installation from user-data": """
