@@ -37,7 +37,7 @@ def parse(text: str | bytes, pairs: Pairs | None = None) -> Any:
         )
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
-    if _is_too_deep(value):
+    if _brackets_in(text) > MOST_LEVELS and _is_too_deep(value):
         raise ValueError(_TOO_DEEP)
     if isinstance(text, str) and _HALF_CHARACTER.search(text):
         _refuse_half_characters(value)
@@ -115,6 +115,13 @@ def _refuse_half_characters(value: Any) -> None:
         json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
         raise ValueError("half a character") from None
+
+
+def _brackets_in(text: str | bytes) -> int:
+    """Return how many objects and arrays it can have at most, which is quick to count."""
+    if isinstance(text, bytes):
+        return text.count(b"{") + text.count(b"[")
+    return text.count("{") + text.count("[")
 
 
 def _is_too_deep(value: Any) -> bool:

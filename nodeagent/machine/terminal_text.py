@@ -33,6 +33,8 @@ def readable(text: str) -> str:
 
 def one_line(text: str) -> str:
     """Return a text of others as words that can stand within a line, a table or a picture."""
+    if text.isprintable():  # as nearly all are
+        return text
     return "".join(filter(str.isprintable, text))
 
 

@@ -126,6 +126,8 @@ def render_for(spec: Spec, state: ConsulState) -> str:
     That is the one which is there, where the difference is no reason to restart a running Consul.
     """
     current = _render_beside(spec, state)
+    if state.config in (None, current):
+        return current
     allowing_colons = as_json({**json_text.parse(current), _ALLOWS_COLONS: True})
     if state.config == allowing_colons:  # an upgrade needs it no more
         return allowing_colons

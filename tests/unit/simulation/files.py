@@ -32,9 +32,11 @@ class FakeFiles:
         self.directories: set[Path] = set()  # those made by themselves
         self.held: set[Path] = set()  # lock files that some process holds
         self.free_space_bytes = 1 << 30
+        self._indexed_paths: tuple[Path, ...] = ()
+        self._index = ""  # of these, each after a null character
 
     def _follow_links(self, path: Path) -> Path:
-        while path in self.links:
+        while self.links and path in self.links:
             path = path.parent / self.links[path]
         return path
 
@@ -46,7 +48,11 @@ class FakeFiles:
             return False
         if path in self.directories:
             return True
-        return f"\0{path}/" in "\0".join(["", *map(str, self._all_paths())])
+        paths = tuple(self._all_paths())
+        if paths != self._indexed_paths:  # tests change the dictionaries themselves
+            self._indexed_paths = paths
+            self._index = "\0".join(["", *map(str, paths)])
+        return f"\0{path}/" in self._index
 
     def _refuse_directory(self, operation: str, path: Path) -> None:
         """Raise HostError if the path is a directory."""
