@@ -107,22 +107,24 @@ class Asker:
 
     def __init__(self, probes: Probes) -> None:
         self._probes = probes
-        self._tokens: JsonObject = {}
-        self._refusal = ""  # why nothing is asked
+        self._tokens: JsonObject | None = None  # until Consul has been seen
+
+    def _greet(self) -> str:
+        """Return why nothing is to be asked; without its token, Consul would refuse the node."""
         try:
-            page = probes.get(f"{HTTP}/").body
-        except HostError:
-            return
-        if consul_api.is_consul_page(str(page)):
-            tokens = probes.read(str(paths.CONSUL_TOKENS))
-            self._tokens = as_object(tokens)
-        else:
-            self._refusal = "not Consul"
+            page = self._probes.get(f"{HTTP}/").body
+        except HostError as error:
+            return error.cause
+        if not consul_api.is_consul_page(str(page)):
+            return "not Consul"
+        self._tokens = as_object(self._probes.read(str(paths.CONSUL_TOKENS)))
+        return ""
 
     def ask(self, path: str, token: str = "token", timeout_s: float = 0.3) -> tuple[Any, str]:
         """What it answers; else None and why: `timeout`, `refused`, `403 ACL not found`, …."""
-        if self._refusal:
-            return None, self._refusal
+        silence = self._greet() if self._tokens is None else ""
+        if self._tokens is None:
+            return None, silence
         secret = str(self._tokens.get(token) or "")
         headers = {"X-Consul-Token": secret} if secret else {}
         try:

@@ -297,6 +297,39 @@ class Guarded(FakeProbes):
         return super().get(url, headers, timeout_s)
 
 
+@dataclass
+class Busy(Guarded):
+    """It is too slow for one of the requests for its first page."""
+
+    pages_until_late: int = 0
+
+    def get(
+        self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+    ) -> Answer:
+        if url == f"{BASE}/":
+            self.pages_until_late -= 1
+            if self.pages_until_late == -1:
+                raise HostError("ask", url, "timeout")
+        return super().get(url, headers, timeout_s)
+
+
+@pytest.mark.parametrize("pages_until_late", [0, 1])
+def test_a_consul_that_was_slow_is_not_asked_without_a_token(pages_until_late: int) -> None:
+    answers: dict[str, Answer | str] = {
+        f"{BASE}/": ok("Consul Agent"),
+        f"{BASE}/v1/agent/self": ok(SELF),
+        f"{BASE}/v1/agent/members": ok([]),
+        f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
+        f"{BASE}/v1/status/peers": ok([]),
+    }
+    files = {str(paths.CONSUL_TOKENS): TOKENS}
+    facts = see(
+        "consul.agent", Busy(answers=answers, files=files, pages_until_late=pages_until_late)
+    )
+    assert set(facts["errors"].values()) <= {"timeout"}
+    assert facts["leader"] == "10.10.0.11:8300"
+
+
 def test_a_node_without_tokens_is_refused() -> None:
     answers: dict[str, Answer | str] = {
         f"{BASE}/": ok("Consul Agent"),
@@ -320,6 +353,7 @@ def test_registrations_with_their_checks() -> None:
     node = {"Node": "s1", "Address": "10.10.0.11"}
     probes = FakeProbes(
         answers={
+            f"{BASE}/": ok("Consul Agent"),
             f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
             f"{BASE}/v1/acl/token/self": ok({}),
             f"{BASE}/v1/agent/services": ok({"nodeagent:x": {}, "web": {}}),
@@ -363,11 +397,11 @@ def test_the_record_of_the_clusters_swarm() -> None:
 def test_unhealthy_servers_are_told_by_a_text() -> None:
     server = {"Name": "s2", "Healthy": False, "Voter": True, "SerfStatus": "failed"}
     health = {"Healthy": False, "FailureTolerance": 0, "Servers": [server]}
-    asked = peers.Asker(
-        FakeProbes(
-            answers={f"{BASE}/v1/operator/autopilot/health": Answer(429, {}, json.dumps(health))}
-        )
-    )
+    answers = {
+        f"{BASE}/": ok("Consul Agent"),
+        f"{BASE}/v1/operator/autopilot/health": Answer(429, {}, json.dumps(health)),
+    }
+    asked = peers.Asker(FakeProbes(answers=answers))
     assert asked.ask("operator/autopilot/health") == (health, "")
 
 
