@@ -18,6 +18,7 @@ from nodeagent.diagnose.facts.network import MOST_RULES, Firewall, nft_row
 from nodeagent.machine.model import JsonObject
 
 MOST_DEPTH = 20  # of chains that lead to one another: some do so in a circle
+LEGACY = "iptables-legacy"
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,26 @@ def parsed(firewall: Firewall) -> Tables:
     iptables = _iptables(firewall["iptables"])
     iptables_hooks = {"INPUT": "input", "OUTPUT": "output"}
     nftables = _nftables(firewall["nft"])
-    return [(iptables, iptables_hooks), nftables]
+    legacy = _legacy(firewall.get("legacy", ()))  # not in an older release's bundle
+    return [(iptables, iptables_hooks), legacy, nftables]
+
+
+def _legacy(lines: Iterable[str]) -> Table:
+    """Read the tables that are in force beside those of `iptables`; what drops there says so."""
+    chains = _iptables(lines)
+    for chain in chains.values():
+        for rule in chain.rules:
+            rule.text = f"{LEGACY} {rule.text}"
+    hooks = {}
+    for name in ("INPUT", "OUTPUT"):
+        chains[f"{LEGACY} {name}"] = chains.pop(name, Chain())
+        hooks[f"{LEGACY} {name}"] = name.lower()
+    return chains, hooks
+
+
+def program_for(rules: Iterable[str]) -> str:
+    """Return the iptables that has the tables of these rules, as `dropped` returns them."""
+    return LEGACY if all(LEGACY in rule for rule in rules) else "iptables"
 
 
 def dropped(tables: Tables, packet: Packet) -> str:

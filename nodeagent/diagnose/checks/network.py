@@ -16,7 +16,7 @@ from typing import NamedTuple
 from nodeagent import paths
 from nodeagent.diagnose.checks import names, other_machines
 from nodeagent.diagnose.checks.engine_questions import Commands, config
-from nodeagent.diagnose.checks.firewall import Packet, Tables, dropped, parsed
+from nodeagent.diagnose.checks.firewall import Packet, Tables, dropped, parsed, program_for
 from nodeagent.diagnose.checks.host import CLUSTER
 from nodeagent.diagnose.facts.engine_config import OPTIONS_FILE, options_in
 from nodeagent.diagnose.facts.network import (
@@ -564,7 +564,7 @@ def _container_names(facts: Facts, tables: Tables) -> Iterator[Finding]:
     engine_options = options_in(facts.known(OPTIONS_FILE))
     if not rule or dns.ADDRESS not in engine_options.get("dns", ()):
         return
-    opening = f"iptables -I INPUT -d {dns.ADDRESS} -p udp --dport 53 -j ACCEPT"
+    opening = f"{program_for([rule])} -I INPUT -d {dns.ADDRESS} -p udp --dport 53 -j ACCEPT"
     if facts[FIREWALL]["has_ufw"]:
         opening = f"ufw allow to {dns.ADDRESS} port 53"
     yield Finding(
@@ -574,7 +574,7 @@ def _container_names(facts: Facts, tables: Tables) -> Iterator[Finding]:
     )
 
 
-def _openings_in(firewall: Firewall, ports: Iterable[str], network: IPv4Network) -> Commands:
+def _openings_in(firewall: Firewall, ports: Dropped, network: IPv4Network) -> Commands:
     """Return the commands that let packets to `ports` in, by what manages the firewall here."""
     if firewall["has_ufw"]:
         return tuple(
@@ -587,10 +587,11 @@ def _openings_in(firewall: Firewall, ports: Iterable[str], network: IPv4Network)
     return _iptables_openings("INPUT -s", ports, network)
 
 
-def _iptables_openings(direction: str, ports: Iterable[str], network: IPv4Network) -> Commands:
+def _iptables_openings(direction: str, ports: Dropped, network: IPv4Network) -> Commands:
     """Return commands with `direction`: the chain, and the option for the others' addresses."""
+    insert = f"{program_for(_rules_of(ports))} -I {direction} {network}"
     return tuple(
-        f"iptables -I {direction} {network} -p {protocol} -m multiport --dports {numbers} -j ACCEPT"
+        f"{insert} -p {protocol} -m multiport --dports {numbers} -j ACCEPT"
         for protocol, numbers in _by_protocol(ports).items()
     )
 

@@ -183,6 +183,7 @@ def _unit(probes: Probes, pid: int) -> str:
 
 class Firewall(TypedDict):
     iptables: list[str]
+    legacy: list[str]  # tables of their own, with the same names; a packet has to pass both
     nft: list[JsonObject]
     has_ufw: bool
     has_firewalld: bool
@@ -191,23 +192,20 @@ class Firewall(TypedDict):
 def _firewall(context: Context) -> Firewall:
     """What filters this machine's own traffic, by iptables and by nftables."""
     ufw_settings = context.text("/etc/ufw/ufw.conf")
+    has_legacy = "filter" in context.text("/proc/net/ip_tables_names").split()
     return {
-        "iptables": _first_of_each(_iptables_rules(context), _iptables_chain),
+        "iptables": _iptables_rules(context, "iptables-save"),
+        "legacy": _iptables_rules(context, "iptables-legacy-save") if has_legacy else [],
         "nft": _first_of_each(_nft_objects(context), _nft_chain),
         "has_ufw": "ENABLED=yes" in ufw_settings,
         "has_firewalld": context.has("/run/firewalld"),
     }
 
 
-def _iptables_rules(context: Context) -> list[str]:
+def _iptables_rules(context: Context, program: str) -> list[str]:
     """Return the chains and rules for the machine's own traffic, as iptables-save prints them."""
-    printed = _output_of(context.probes, "iptables-save -t filter")
-    lines = printed.splitlines()
-    legacy_tables = context.text("/proc/net/ip_tables_names").split()
-    if "filter" in legacy_tables:
-        printed = _output_of(context.probes, "iptables-legacy-save -t filter")
-        lines += printed.splitlines()
-    return [line for line in lines if _is_for_machine(line)]
+    lines = _output_of(context.probes, f"{program} -t filter").splitlines()
+    return _first_of_each(filter(_is_for_machine, lines), _iptables_chain)
 
 
 def _nft_objects(context: Context) -> list[JsonObject]:

@@ -64,6 +64,12 @@ def free_open_log(machine: Machine) -> None:
         machine.sh("rm -f /run/ballast; mount -o remount,size=20% /run; systemctl stop writer")
 
 
+def open_legacy_tables(machine: Machine) -> None:
+    """As advised, which has to do."""
+    follow_advice(machine, "host.net.firewall")
+    machine.sh("nodeagent diagnose --only host.net.firewall; iptables-legacy -F INPUT")
+
+
 FAULTS = (
     Fault(
         "disk-full",
@@ -206,6 +212,13 @@ FAULTS = (
         "host.net.firewall",
         "drops tcp 8301, udp 8301, tcp 7946",
         sh("iptables -P INPUT ACCEPT; iptables -F INPUT"),
+    ),
+    Fault(
+        "firewall-in-the-legacy-tables",
+        sh(f"iptables-legacy -I INPUT ! -i lo {RULE}"),
+        "host.net.firewall",
+        "drops tcp 8301",
+        open_legacy_tables,
     ),
     Fault(
         "ip-forward-off",

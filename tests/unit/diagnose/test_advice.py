@@ -83,7 +83,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"(timedatectl set-ntp|hostnamectl set-hostname|systemd-machine-id-setup)", "sets one value"),
     (r"(sysctl -w|modprobe|update-alternatives --set|update-grub)", "sets one value"),
     (r"(ip link set \S+ up|networkctl reconfigure \S+)$", "touches a card that has no address"),
-    (r"iptables -I (IN|OUT)PUT .* -j ACCEPT$", "lets more in, of the cluster's machines"),
+    (r"iptables(-legacy)? -I (IN|OUT)PUT .* -j ACCEPT$", "lets more in, of the cluster's machines"),
     (r"iptables -I INPUT ! -i lo .* -j DROP$", "closes what is open to everybody, and says so"),
     (r"(ufw allow|firewall-cmd (--permanent )?--zone=trusted --add-source=)", "lets more in"),
     (r"(apt-get install|dpkg --configure -a)", "packages that are there already, made whole"),

@@ -337,6 +337,27 @@ def test_what_is_let_in_further_down_than_was_read_is_not_known(
     assert bool(dropped(parsed(read("net.firewall", probes)), into("tcp", 8301))) is is_dropped
 
 
+@pytest.mark.parametrize(
+    ("policy", "legacy_policy", "rule"),
+    [
+        ("DROP", "ACCEPT", "policy of INPUT: drop"),
+        ("ACCEPT", "DROP", "policy of iptables-legacy INPUT: drop"),
+        ("ACCEPT", "ACCEPT", ""),
+    ],
+)
+def test_a_packet_has_to_pass_the_legacy_tables_too(
+    policy: str, legacy_policy: str, rule: str
+) -> None:
+    probes = FakeProbes(
+        commands={
+            ("iptables-save", "-t", "filter"): f":INPUT {policy} [0:0]",
+            ("iptables-legacy-save", "-t", "filter"): f":INPUT {legacy_policy} [0:0]",
+        },
+        files={"/proc/net/ip_tables_names": "nat\nfilter\n"},
+    )
+    assert dropped(parsed(read("net.firewall", probes)), into("tcp", 8301)) == rule
+
+
 def nft(chain: str, *expressions: dict[str, Any], **values: str) -> dict[str, Any]:
     """A rule of firewalld's; a chain of its own with `values`."""
     place = {"family": "inet", "table": "firewalld"}
