@@ -239,21 +239,34 @@ def is_alive(machine: Machine, pid: int) -> bool:
 def wait_ready(machines: Iterable[Machine], timeout_s: float = READY_TIMEOUT_S) -> None:
     """Return when every agent runs and reports that its node is ready.
 
-    Raises `LabError` after `timeout_s` seconds, with what the agents of the others report.
+    Raises `LabError` with what the agents of the others report, once `timeout_s` seconds have
+    passed in which none has got further. How long all of it takes depends on the box's other work.
     """
     machines = list(machines)
+    done: set[tuple[str, str]] = set()  # machines and their steps
 
     def is_each_ready() -> bool | Waiting:
         sentences = {}
         for machine in machines:
             reported = status(machine)
+            steps = reported.get("steps", {})
+            done.update((machine.name, name) for name in steps if steps[name]["state"] == "done")
             # The file outlives an agent that was killed.
             if reported.get("state") != "ready" or not is_alive(machine, reported["pid"]):
                 sentences[machine.name] = reported.get("sentence", "no word from the agent")
         return Waiting(json.dumps(sentences, indent=1)) if sentences else True
 
     names = ", ".join(machine.name for machine in machines)
-    wait_until(is_each_ready, timeout_s, f"{names} to be ready")
+    if is_each_ready():  # which also notes where they stand
+        return
+    while True:
+        done_before = len(done)
+        try:
+            wait_until(is_each_ready, timeout_s, f"{names} to be ready")
+            return
+        except LabError:
+            if len(done) == done_before:
+                raise
 
 
 def wait_images_noted(machine: Machine) -> None:
