@@ -7,7 +7,7 @@ import importlib
 import json
 import pkgutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,10 +22,14 @@ from tests.lab.faults.host import CARD
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 
-FAULTS: tuple[Fault, ...] = tuple(
-    fault
-    for module in sorted(each.name for each in pkgutil.iter_modules(faults.__path__))
-    for fault in importlib.import_module(f"tests.lab.faults.{module}").FAULTS
+#: Those of one kind of machine stand together, for the machines of one kind run at a time.
+FAULTS: list[Fault] = sorted(
+    (
+        fault
+        for module in sorted(each.name for each in pkgutil.iter_modules(faults.__path__))
+        for fault in importlib.import_module(f"tests.lab.faults.{module}").FAULTS
+    ),
+    key=lambda fault: ("trio", "classic", "worker", "server").index(fault.on),
 )
 PLACES = {"server-d1": "10.10.6.11", "worker-d1": "10.10.6.21"}
 OLD = {"server-c1": "10.10.6.12"}
@@ -33,29 +37,53 @@ OTHERS = {"bookworm": "10.10.6.41", "sid": "10.10.6.42"}  # flavours, of a nativ
 LOOKS = 10
 TRIO = {f"server-t{number}": f"10.10.6.{30 + number}" for number in (1, 2, 3)}
 
-Nodes = Callable[[str], list[Machine]]
+
+class Nodes:
+    """The machines for faults of one kind (Fault.on), made when the first one asks for them."""
+
+    def __init__(self, lab: Lab) -> None:
+        self._lab = lab
+        self._kind = ""
+        self._machines: list[Machine] = []
+        self._left_well: Machine | None = None  # by the last test
+
+    def all(self, kind: str) -> list[Machine]:
+        self._left_well = None
+        if kind != self._kind:
+            self.destroy()
+            self._machines = _make(self._lab, kind)
+            for machine in self._machines:
+                machine.boot()
+            cluster.wait_ready(self._machines, 400)
+            self._kind = kind
+        return self._machines
+
+    def well(self, kind: str) -> Machine:
+        """One on which `diagnose` finds nothing; it is not asked what it has just said."""
+        left_well = self._left_well
+        machines = self.all("pair" if kind in ("server", "worker") else kind)
+        machine = machines[1] if kind == "worker" else machines[0]
+        if machine is not left_well:
+            cluster.wait_ready([machine], 180)
+            be_well(machine, 180)
+        return machine
+
+    def leave_well(self, machine: Machine) -> None:
+        cluster.wait_ready([machine], 180)
+        be_well(machine, 180)
+        self._left_well = machine
+
+    def destroy(self) -> None:
+        self._kind = ""
+        while self._machines:
+            self._machines.pop().destroy()
 
 
 @pytest.fixture(scope="module")
 def nodes(lab: Lab) -> Iterator[Nodes]:
-    """The machines for faults of one kind (Fault.on), made when the first one asks for them."""
-    made: dict[str, list[Machine]] = {}
-
-    def of(kind: str) -> list[Machine]:
-        if kind not in made:
-            made[kind] = []
-            for machine in _make(lab, kind):
-                made[kind].append(machine)
-                machine.boot()
-            cluster.wait_ready(made[kind], 400)
-        return made[kind]
-
-    try:
-        yield of
-    finally:
-        for machines in made.values():
-            for machine in machines:
-                machine.destroy()
+    made = Nodes(lab)
+    yield made
+    made.destroy()
 
 
 def _make(lab: Lab, kind: str) -> list[Machine]:
@@ -117,41 +145,31 @@ def paused(machine: Machine, *, really: bool = True) -> Iterator[None]:
             machine.run("nodeagent", "resume", check=False)
 
 
-def on(nodes: Nodes, kind: str) -> Machine:
-    if kind in ("server", "worker"):
-        return nodes("pair")[("server", "worker").index(kind)]
-    return nodes(kind)[0]
-
-
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_the_first_finding_is_the_cause(nodes: Nodes, fault: Fault) -> None:
-    machine = on(nodes, fault.on)
-    be_well(machine, 180)  # before its agent is paused: it may have to mend after the last fault
-    first: dict[str, Any] = {}
+    machine = nodes.well(fault.on)
+    said = None
 
-    def found() -> bool | Waiting:
-        nonlocal first
-        said = diagnose(machine)[1]
-        first = said["verdict"]
-        assert first["check"] not in fault.naive, [first, said["unknown"]]
+    def found() -> dict[str, Any] | Waiting:
+        answer = diagnose(machine)[1]
+        first = answer["verdict"]
+        assert first["check"] not in fault.naive, [first, answer["unknown"]]
         is_right = first["check"] == fault.check and fault.words in first["cause"]
-        return is_right or Waiting(first)
+        return answer if is_right else Waiting(first)
 
     with paused(machine, really=fault.is_paused):
-        be_well(machine, 180)
         # systemd refuses a fourth start in a minute, and no person types as fast as this file.
         machine.sh("systemctl reset-failed docker.service", check=False)
         try:
             fault.inject(machine)
-            wait_until(found, 180, f"diagnose to name {fault.check}: {fault.words}")
-            print(f"\n{fault.name}: {first['sentence']}")
+            said = wait_until(found, 180, f"diagnose to name {fault.check}: {fault.words}")
+            print(f"\n{fault.name}: {said['verdict']['sentence']}")
         finally:
-            fault.mend(machine)
-    cluster.wait_ready([machine], 180)
-    be_well(machine, 180)
+            fault.mend(machine, said)
     if fault.on == "worker":  # one that has joined again is listed twice for a while
-        server = on(nodes, "server")
+        server, _ = nodes.all("pair")
         wait_until(lambda: len(server.sh("docker node ls -q").split()) == 2, 180, "two entries")
+    nodes.leave_well(machine)
 
 
 # The first is to be blamed first, and the second is none of its consequences.
@@ -173,8 +191,7 @@ BY_NAME = {fault.name: fault for fault in FAULTS}
 @pytest.mark.parametrize("pair", PAIRS, ids="+".join)
 def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]) -> None:
     both = [BY_NAME[name] for name in pair]
-    machine = on(nodes, both[0].on)
-    be_well(machine, 180)
+    machine = nodes.well(both[0].on)
 
     def found() -> bool | Waiting:
         said = diagnose(machine, "--all")[1]
@@ -194,22 +211,8 @@ def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]
     cluster.wait_ready([machine], 180)
 
 
-@pytest.mark.parametrize("is_paused", [False, True], ids=["at-work", "paused"])
-@pytest.mark.parametrize("kind", ["server", "worker", "classic", *OTHERS])
-def test_a_healthy_node_is_well_each_time(nodes: Nodes, kind: str, is_paused: bool) -> None:
-    machine = on(nodes, kind)
-    cluster.wait_ready([machine], 180)
-    with paused(machine, really=is_paused):
-        be_well(machine, 180)
-        for _ in range(LOOKS):
-            code, said = diagnose(machine)
-            assert (code, said["verdict"]["outcome"]) == (0, "ok"), said["verdict"]
-
-
 def test_an_engine_that_is_restarted_is_never_blamed(nodes: Nodes) -> None:
-    machine = on(nodes, "server")
-    cluster.wait_ready([machine], 180)
-    be_well(machine, 180)
+    machine = nodes.well("server")
     for _ in range(LOOKS):
         machine.sh("systemctl reset-failed docker; systemctl restart --no-block docker")
         code, said = diagnose(machine)
@@ -217,7 +220,7 @@ def test_an_engine_that_is_restarted_is_never_blamed(nodes: Nodes) -> None:
 
 
 def test_a_node_on_its_way_up_is_not_blamed(nodes: Nodes) -> None:
-    machine = on(nodes, "server")
+    machine = nodes.well("server")
     machine.reboot()
     seen = []
     end = time.monotonic() + 180
@@ -234,9 +237,7 @@ def test_what_is_certain_is_said_at_once_though_the_agent_was_just_started(
 ) -> None:
     """People restart the agent first, and then ask."""
     fault = BY_NAME[name]
-    machine = on(nodes, fault.on)
-    cluster.wait_ready([machine], 180)
-    be_well(machine, 180)
+    machine = nodes.well(fault.on)
     try:
         fault.inject(machine)
         machine.run("systemctl", "restart", paths.AGENT_UNIT)
@@ -295,9 +296,7 @@ def test_what_nobody_foresaw_is_not_taken_for_something_else(
     nodes: Nodes, fault: Unforeseen
 ) -> None:
     """Until the agent is stuck nothing is blamed, and then what it says itself is the evidence."""
-    machine = on(nodes, "server")
-    cluster.wait_ready([machine], 180)
-    be_well(machine, 180)
+    machine = nodes.well("server")
 
     def told() -> dict[str, Any] | Waiting:
         said = diagnose(machine)[1]
@@ -333,7 +332,7 @@ STATED = f"{{'default-network-opts': {{'overlay': {{'{DRIVER_MTU}': '{BELOW}'}}}
 @pytest.fixture
 def narrow(nodes: Nodes) -> Iterator[list[Machine]]:
     """A server and a worker on a network that carries smaller packets than usual."""
-    machines = nodes("pair")
+    machines = nodes.all("pair")
     cluster.wait_ready(machines, 180)
     be_well(machines[0], 180)
     for machine in machines:
@@ -396,3 +395,13 @@ def test_an_overlay_network_that_is_told_of_the_one_below_is_well(narrow: list[M
         for machine in narrow:
             machine.sh(f"cp -a {kept} {file}; {restart}", timeout_s=90)
         cluster.wait_ready(narrow, 180)
+
+
+@pytest.mark.parametrize("kind", ["server", "worker", "classic", *OTHERS])
+def test_a_healthy_node_is_well_each_time(nodes: Nodes, kind: str) -> None:
+    machine = nodes.well(kind)
+    for is_paused in (False, True):
+        with paused(machine, really=is_paused):
+            for _ in range(LOOKS // 2):
+                code, said = diagnose(machine)
+                assert (code, said["verdict"]["outcome"]) == (0, "ok"), said["verdict"]

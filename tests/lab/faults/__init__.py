@@ -9,8 +9,9 @@ fault, it is mended by the commands that `diagnose` prints, as they stand.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
@@ -39,27 +40,31 @@ class Fault:
     #: Whether the agent is paused before, so that it does not mend the fault.
     is_paused: bool = True
 
-    def mend(self, machine: Machine) -> None:
+    def mend(self, machine: Machine, said: Mapping[str, Any] | None = None) -> None:
         if self.undo is not None:
             self.undo(machine)
         else:
-            follow_advice(machine, self.check)
+            follow_advice(machine, self.check, said)
 
 
-def follow_advice(machine: Machine, check: str) -> None:
-    """Type the commands that `diagnose` prints for this check.
+def follow_advice(machine: Machine, check: str, said: Mapping[str, Any] | None = None) -> None:
+    """Type the commands that `diagnose` prints for this check, or has just `said`.
 
     systemd starts some daemons again and again, and in between there is nothing to say of them.
     """
 
     def advice() -> list[str] | Waiting:
-        answer = machine.run("nodeagent", "diagnose", "--json", check=False).stdout
-        answered = json.loads(answer)
-        for row in answered["checks"]:
-            if row["id"] == check and row["status"] in ("fail", "warn") and row["fix"]:
-                return list(row["fix"])
-        return Waiting(answered["verdict"])
+        answer = json.loads(machine.run("nodeagent", "diagnose", "--json", check=False).stdout)
+        return _commands(answer, check) or Waiting(answer["verdict"])
 
-    commands = wait_until(advice, 60, f"advice of {check}")
+    commands = _commands(said, check) if said else []
+    commands = commands or wait_until(advice, 60, f"advice of {check}")
     script = "\n".join(("set +e", *commands))  # as in a terminal: a `grep` may find nothing
     machine.sh(script, check=False, timeout_s=90)
+
+
+def _commands(said: Mapping[str, Any], check: str) -> list[str]:
+    for row in said["checks"]:
+        if row["id"] == check and row["status"] in ("fail", "warn") and row["fix"]:
+            return list(row["fix"])
+    return []
