@@ -35,11 +35,14 @@ def machine(lab: Lab, four: list[Machine]) -> Iterator[Machine]:
         server.sh(f"docker network create -d {driver} {name}")
     yield server
     server.sh("docker rm -f witness >/dev/null 2>&1 || true")
+    server.sh("sysctl -qw net.ipv4.icmp_ratelimit=1000")
     for name, _ in made:
         server.sh(f"docker network rm {name}")
 
 
 def container_hears(machine: Machine, network: str, ask: str = ASK) -> str:
+    # Else the kernel tells an address twice in a row, and then no more while it goes on asking.
+    machine.sh("sysctl -qw net.ipv4.icmp_ratelimit=0")
     run = ("docker", "run", "--rm", "--network", network, cluster.BOX_IMAGE, "sh", "-c", ask)
     return machine.run(*run, check=False, timeout_s=60).stdout.strip()
 
