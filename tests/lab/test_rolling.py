@@ -49,24 +49,19 @@ def mixed(lab: Lab) -> list[Machine]:
 def five(lab: Lab, request: pytest.FixtureRequest, four: list[Machine]) -> Iterator[list[Machine]]:
     """Three servers and two workers, each with a container of a service that answers."""
     if request.param == "every-engine":
-        machines = mixed(lab)
-        made = machines
+        made = mixed(lab)
+        machines = made
     else:  # the shared four and a second worker
         made = cluster.make(lab, cluster.cluster_file(lab), {"worker2": "10.10.0.22"})
         machines = [*four, *made]
-    for machine in made:
-        machine.boot()
-    first, more = machines[0], made[-1]
-    cluster.wait_ready(machines)
-    wait_listed_ready(first, [machine.name for machine in machines])
-    serve(lab, machines)
-    yield machines
-    if request.param == "every-engine":
-        for machine in machines:
-            machine.destroy()
-        return
-    first.sh("docker service rm edge")
-    cluster.retire(more)
+    with cluster.ready(made):
+        cluster.wait_ready(machines)
+        wait_listed_ready(machines[0], [machine.name for machine in machines])
+        serve(lab, machines)
+        yield machines
+        if request.param == "one-engine":
+            machines[0].sh("docker service rm edge")
+            cluster.retire(made[0])
 
 
 def set_spec(machines: list[Machine], text: str) -> None:
