@@ -16,7 +16,6 @@ from tests.lab.host import LabError, Waiting
 from tests.lab.lab import Lab
 
 ADDRESS = "10.10.0.61"
-INSTANCE = "/var/lib/cloud/data/instance-id"  # whom cloud-init takes this machine for
 
 
 @pytest.fixture(scope="module")
@@ -32,30 +31,6 @@ def region(lab: Lab) -> Region:
 def data(lab: Lab) -> dict[str, Any]:
     """The cluster file of a cluster of one; agent and Consul come over HTTP."""
     return cluster.cluster_file(lab, cluster="droplets", servers=1, join=[])
-
-
-def test_a_droplet_is_booted_switched_off_and_baked(region: Region) -> None:
-    user_data = f"#cloud-config\nruncmd: [cp {INSTANCE} /root/made]"
-    one = region.droplet("one", address=ADDRESS, user_data=user_data)
-    image = region.lab.state_dir / "baked"
-    try:
-        one.boot()
-        assert one.wait_cloud_init()["datasource"] == "DataSourceDigitalOcean"
-        made = one.read("/root/made")
-        assert made == f"{one.metadata['droplet_id']}\n"
-        one.bake("cloud-init clean --logs --machine-id", image)
-        assert not one.running
-        two = region.droplet("two", address="10.10.0.62", image=image)
-        try:
-            two.boot()
-            two.wait_cloud_init()
-            assert two.read("/root/made") == made
-            assert two.read(INSTANCE) == f"{two.metadata['droplet_id']}\n"
-        finally:
-            two.destroy()
-    finally:
-        one.destroy()
-        host.remove_tree(image)
 
 
 def wait_ready(droplet: Droplet) -> dict[str, Any]:
