@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import defaultdict
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,6 +17,7 @@ FIRST = ("test_cluster.py", "test_droplet.py", "test_soak.py")
 #: Of the lab, all else is taken in parts.
 CORE = ("lab/test_cluster.py",)
 SLICE = "slice"  # the property by which a test's reports tell in which it is
+PROCESSOR = "processor"  # and its last report, how many seconds of one its lab has taken
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -74,10 +76,13 @@ def sharing_files(items: list[pytest.Item]) -> set[Path]:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     taken_s: dict[parts.Slice, float] = defaultdict(float)
+    processor_s: dict[parts.Slice, float] = defaultdict(float)
     for report in itertools.chain(*terminalreporter.stats.values()):
-        if isinstance(report, pytest.TestReport):
-            slice_ = dict(report.user_properties).get(SLICE)
-            if isinstance(slice_, tuple):
-                taken_s[slice_] += report.duration
-    for line in parts.times(taken_s):
+        if not isinstance(report, pytest.TestReport):
+            continue
+        properties: dict[str, Any] = dict(report.user_properties)
+        if SLICE in properties:
+            taken_s[properties[SLICE]] += report.duration
+            processor_s[properties[SLICE]] += properties.get(PROCESSOR, 0)
+    for line in parts.times(taken_s, processor_s):
         terminalreporter.write_line(line)

@@ -1,6 +1,6 @@
 """What `make test` has no time for: CI takes another part of it each time, `make test-full` all.
 
-A part is what two streams of tests do in about a quarter of an hour.
+A part is what two streams of tests do in a quarter of an hour at most.
 """
 
 from __future__ import annotations
@@ -8,46 +8,57 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-#: In s, on two processors with nothing else to do, all tests of a file that are in no `make test`:
+#: In s, beside one other stream on two processors, all tests of a file that are in no `make test`:
 #: the lab's files but test_cluster.py, and elsewhere what is marked `full`.
 SECONDS: Mapping[str, int] = {
-    "lab/test_addresses.py": 300,
+    "classic/test_port.py": 20,
+    "classic/test_signing.py": 40,
+    "clusters/test_classic_cluster.py": 190,
+    "clusters/test_cluster.py": 140,
+    "clusters/test_garbled_files.py": 50,
+    "clusters/test_garbled_record.py": 30,
+    "clusters/test_rounds.py": 20,
+    "operations/test_userdata.py": 40,
+    "spec/test_large_files.py": 20,
+    "steps/test_members.py": 20,
+    "steps/test_updates.py": 70,
+    "lab/test_addresses.py": 600,
     "lab/test_adopt.py": 1400,
-    "lab/test_all_at_once.py": 200,
+    "lab/test_all_at_once.py": 400,
     "lab/test_attacks.py": 250,
     "lab/test_backups.py": 450,
     "lab/test_bad_input.py": 190,
     "lab/test_bootstrap.py": 90,
-    "lab/test_canaries.py": 120,
+    "lab/test_canaries.py": 180,
     "lab/test_changes.py": 700,
     "lab/test_classic_cluster.py": 600,
     "lab/test_clones.py": 120,
-    "lab/test_cluster.py": 205,
+    "lab/test_cluster.py": 300,
     "contract/test_consul.py": 30,
     "project/test_contributing.py": 20,
     "project/test_old_faults.py": 60,
     "lab/test_damages.py": 300,
     "lab/test_data_disk.py": 160,
     "lab/test_demo.py": 100,
-    "lab/test_diagnose.py": 1500,
+    "lab/test_diagnose.py": 2400,
     "lab/test_diagnose_harmless.py": 200,
     "lab/test_dns.py": 420,
     "contract/test_dockerd.py": 120,
-    "lab/test_drain.py": 2900,
-    "lab/test_droplet.py": 1500,
-    "contract/test_engine.py": 60,
+    "lab/test_drain.py": 1200,
+    "lab/test_droplet.py": 1700,
+    "contract/test_engine.py": 120,
     "lab/test_engine_options.py": 800,
     "lab/test_false_alarms.py": 340,
     "lab/test_first_application.py": 900,
     "lab/test_flavours.py": 200,
     "lab/test_group.py": 700,
-    "lab/test_guard.py": 100,
+    "lab/test_guard.py": 110,
     "lab/test_hung.py": 450,
     "lab/test_images.py": 150,
     "lab/test_ingress.py": 900,
     "lab/test_install_ways.py": 360,
     "lab/test_join_by_name.py": 60,
-    "lab/test_kills.py": 200,
+    "lab/test_kills.py": 850,
     "lab/test_lab.py": 130,
     "lab/test_leave.py": 250,
     "lab/test_lost_consul.py": 60,
@@ -62,24 +73,24 @@ SECONDS: Mapping[str, int] = {
     "lab/test_owners_damages.py": 420,
     "lab/test_pages.py": 300,
     "lab/test_partition.py": 300,
-    "lab/test_pause.py": 250,
+    "lab/test_pause.py": 200,
     "lab/test_ports.py": 420,
     "lab/test_power.py": 330,
     "lab/test_production.py": 400,
     "lab/test_quick_start.py": 340,
-    "lab/test_races.py": 200,
+    "lab/test_races.py": 350,
     "lab/test_readme.py": 350,
     "lab/test_recover.py": 600,
     "lab/test_release.py": 200,
     "lab/test_release_everywhere.py": 200,
     "lab/test_reset.py": 130,
     "lab/test_restore.py": 1150,
-    "lab/test_rolling.py": 300,
+    "lab/test_rolling.py": 450,
     "lab/test_room.py": 350,
-    "lab/test_rotation.py": 230,
+    "lab/test_rotation.py": 300,
     "lab/test_rows.py": 220,
-    "lab/test_secrets.py": 150,
-    "lab/test_service_clients.py": 150,
+    "lab/test_secrets.py": 100,
+    "lab/test_service_clients.py": 100,
     "lab/test_services.py": 290,
     "project/test_site.py": 90,
     "lab/test_soak.py": 250,
@@ -87,13 +98,13 @@ SECONDS: Mapping[str, int] = {
     "lab/test_time_to_ready.py": 150,
     "lab/test_updates.py": 900,
     "lab/test_updates_of_two.py": 300,
-    "lab/test_upgrade.py": 400,
+    "lab/test_upgrade.py": 500,
 }
 #: These keep both processors busy, and have a part to themselves.
 ALONE = ("lab/test_ingress.py", "lab/test_first_application.py")
-PART_S = 1500
+PART_S = 1300
 #: What stays together, on one of the two streams: more of a file is divided.
-MOST_S = PART_S * 0.6
+MOST_S = 900
 
 #: A file, which slice of its tests, and of how many.
 Slice = tuple[str, int, int]
@@ -133,15 +144,19 @@ def title(number: int) -> str:
     return f"part {(number - 1) % of + 1} of {of}, again by `make test-part PART={number}`: {names}"
 
 
-def times(taken_s: Mapping[Slice, float]) -> list[str]:
-    """A line for each part that has run: how long its files took, and what SECONDS expects."""
+def times(taken_s: Mapping[Slice, float], processor_s: Mapping[Slice, float]) -> list[str]:
+    """A line for each part that has run: how long its files took, and what SECONDS expects.
+
+    What their machines took of a processor depends less on what else the box does.
+    """
     lines = []
     for number, slices_of_part in enumerate(parts(), 1):
         ran = [each for each in slices_of_part if each in taken_s]
         if not ran:
             continue
         lines.append(f"part {number}: {sum(taken_s[each] for each in ran):.0f} s")
-        for file, which, of in ran:
-            expected_s = SECONDS[file] / of
-            lines.append(f"  {taken_s[file, which, of]:5.0f} s of {expected_s:4.0f}  {file}")
+        for each in ran:
+            file, _, of = each
+            took = f"{taken_s[each]:5.0f} s of {SECONDS[file] / of:4.0f}"
+            lines.append(f"  {took}, {processor_s[each]:4.0f} of a processor  {file}")
     return lines

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import pytest
 
-from tests.conftest import sharing_files
-from tests.lab import cluster, images
+from tests.conftest import PROCESSOR, sharing_files
+from tests.lab import cluster, host, images
 from tests.lab.host import LabError
 from tests.lab.lab import Lab, Machine
 from tests.lab.leftovers import Leftovers, picture
@@ -19,6 +20,7 @@ from tests.lab.leftovers import Leftovers, picture
 #: worker of pytest-xdist has its own.
 TESTS = images.lab_dir() / f"tests{os.environ.get('PYTEST_XDIST_WORKER', '')}"
 LEFTOVERS = pytest.StashKey[Leftovers]()
+PROCESSOR_AT_START = pytest.StashKey[float]()
 
 _shared: list[Machine] = []  # the machines of the fixture `four`, while there are any
 
@@ -30,6 +32,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.lab)
             if os.geteuid() != 0:
                 item.add_marker(pytest.mark.skip(reason="boots machines: needs root (sudo)"))
+
+
+def _processor_s() -> float:
+    return host.processor_s(Lab(TESTS).slug) + time.process_time()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+    item.stash[PROCESSOR_AT_START] = _processor_s()
+    return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item) -> None:
+    """Note what the test and its machines have taken; the lab's count ends with the lab."""
+    taken_s = _processor_s() - item.stash[PROCESSOR_AT_START]
+    item.user_properties.append((PROCESSOR, taken_s))
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -355,6 +355,16 @@ def _path_in_hierarchy(hierarchy: Mount, paths: Mapping[frozenset[str], str]) ->
     return ""
 
 
+def processor_s(group: str) -> float:
+    """Seconds of a processor that a group and all below it have ever taken; 0 without the group."""
+    for top, kind in cgroup_hierarchies():
+        if kind == "cgroup2":
+            with contextlib.suppress(FileNotFoundError):
+                # Its first line is `usage_usec N`, whatever controllers the group has.
+                return int((top / group / "cpu.stat").read_text("ascii").split()[1]) / 1e6
+    return 0.0
+
+
 def has_cgroup_v1() -> bool:
     """Whether the box has cgroup v1, alone or beside v2 (systemd's hybrid layout)."""
     return any(kind == "cgroup" for _, kind in cgroup_hierarchies())

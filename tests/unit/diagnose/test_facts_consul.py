@@ -397,7 +397,7 @@ def test_the_record_of_the_clusters_swarm() -> None:
 def test_unhealthy_servers_are_told_by_a_text() -> None:
     server = {"Name": "s2", "Healthy": False, "Voter": True, "SerfStatus": "failed"}
     health = {"Healthy": False, "FailureTolerance": 0, "Servers": [server]}
-    answers = {
+    answers: dict[str, Answer | str] = {
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/operator/autopilot/health": Answer(429, {}, json.dumps(health)),
     }

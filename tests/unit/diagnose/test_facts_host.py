@@ -79,7 +79,7 @@ def read(name: str, probes: FakeProbes) -> Any:
 
 
 def iptables(lines: list[str]) -> network_facts.Firewall:
-    return {"iptables": lines, "nft": [], "has_ufw": False, "has_firewalld": False}
+    return {"iptables": lines, "legacy": [], "nft": [], "has_ufw": False, "has_firewalld": False}
 
 
 def into(protocol: str, port: int, source: str = "10.10.6.21") -> Packet:
