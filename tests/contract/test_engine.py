@@ -325,6 +325,7 @@ def test_a_second_manager_sees_what_the_first_sees(rig: Rig) -> None:
     assert worker != manager
 
 
+@pytest.mark.full
 def test_a_manager_goes_on_alone_with_the_swarm_as_it_was(rig: Rig) -> None:
     """The other one is lost without a word: there is no leader any more."""
     joined(rig, 1)

@@ -406,6 +406,7 @@ def an_hour_later(lab: Lab, name: str, address: str) -> Machine:
     return machine
 
 
+@pytest.mark.full
 def test_a_machine_that_comes_an_hour_later_joins(lab: Lab, four: list[Machine]) -> None:
     machine = an_hour_later(lab, "worker2", "10.10.0.22")
     machine.boot()
@@ -416,6 +417,7 @@ def test_a_machine_that_comes_an_hour_later_joins(lab: Lab, four: list[Machine])
     cluster.retire(machine)
 
 
+@pytest.mark.full
 def test_it_joins_when_the_first_server_is_gone_too(lab: Lab, four: list[Machine]) -> None:
     record = json.loads(cluster.consul_kv(four[0], "swarm/state"))
     first = next(machine for machine in four if machine.name == record["node"])

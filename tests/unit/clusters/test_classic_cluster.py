@@ -103,6 +103,7 @@ def test_one_restart_and_the_store_by_a_reload() -> None:
 
 @pytest.mark.parametrize("name", ["server11", "worker21"])
 @pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.full
 def test_killed_after_every_change_the_next_run_goes_on(name: str, death: str) -> None:
     def story(apply: Apply) -> None:
         world = classic_cluster(workers=1)

@@ -99,8 +99,10 @@ def test_a_second_apply_is_an_empty_plan() -> None:
     assert before == {name: machine.files.texts for name, machine in world.machines.items()}
 
 
-@pytest.mark.parametrize("name", ["server11", "server12", "worker21"])
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize(
+    "name", ["server11", pytest.param("server12", marks=pytest.mark.full), "worker21"]
+)
+@pytest.mark.parametrize("death", ["agent", pytest.param("power", marks=pytest.mark.full)])
 def test_killed_after_every_change_the_next_run_goes_on(name: str, death: str) -> None:
     def story(apply: Apply) -> None:
         world = cluster()
@@ -167,6 +169,7 @@ def let_others_go_first(other_machines: list[Machine], branch: Branch) -> Apply:
     return apply
 
 
+@pytest.mark.full
 def test_everybody_runs_between_any_two_changes_of_a_server() -> None:
     """The others run whole cycles after a server has looked and before it acts."""
 

@@ -64,6 +64,7 @@ def assert_sentences(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("role", NODES)
+@pytest.mark.full
 def test_no_file_gives_more_than_a_sentence(role: str) -> None:
     ready, files = files_read(role)
     assert {paths.DAEMON_JSON, paths.SECRETS, paths.IDENTITY, paths.ENGINE_RECORD} <= set(files)

@@ -142,6 +142,7 @@ def test_no_text_in_its_keys_harms_others(
 
 @pytest.mark.parametrize("wrong", [pytest.param(text, id=name) for name, text in FIELDS.items()])
 @pytest.mark.parametrize("name", CLUSTERS)
+@pytest.mark.full
 def test_no_wrong_field_in_its_records_harms_others(
     name: str, wrong: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -157,6 +157,7 @@ def test_who_waits_asks_only_for_what_is_missing(start_agent: StartAgent) -> Non
 
 
 @pytest.mark.parametrize("name", ["server11", "server12", "worker21"])
+@pytest.mark.full
 def test_killed_after_every_change_short_rounds_go_on_too(
     name: str, start_agent: StartAgent
 ) -> None:

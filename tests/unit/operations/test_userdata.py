@@ -644,6 +644,7 @@ def locked_apt(directory: Path) -> Path:
     return log
 
 
+@pytest.mark.full
 def test_who_else_installs_packages_at_boot_is_waited_for(tmp_path: Path) -> None:
     log, index = locked_apt(tmp_path / "bin"), package_index(tmp_path)
     config = {"program": str(tmp_path / "opt"), "spec": "node.yaml", "package": "nodeagent"}
@@ -664,6 +665,7 @@ def test_who_else_installs_packages_at_boot_is_waited_for(tmp_path: Path) -> Non
     assert [call.split()[-1] for call in calls] == ["update", "update", "python3-venv"]
 
 
+@pytest.mark.full
 def test_a_package_is_installed_into_an_environment_of_its_own(tmp_path: Path) -> None:
     index = package_index(tmp_path)
     done = bootstrap(tmp_path, package="nodeagent==9.9", index=index)

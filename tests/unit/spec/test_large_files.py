@@ -83,6 +83,7 @@ def seconds(read: Read, text: str) -> float:
 
 
 @pytest.mark.parametrize("name", FILES)
+@pytest.mark.full
 def test_the_time_grows_with_the_size_alone(name: str) -> None:
     read, size, text_of = FILES[name]
     small, large = text_of(size), text_of(LARGER * size)

@@ -541,6 +541,7 @@ def test_a_worker_that_reboots_for_long_is_not_reaped_and_counts_from_zero_again
 
 
 @pytest.mark.parametrize("jump_s", [3 * HOUR_S, -3 * HOUR_S])
+@pytest.mark.full
 def test_a_clock_three_hours_off_reaps_nobody_early(jump_s: float) -> None:
     """Of one server, of each in turn, and of all at once."""
     world = cluster("1h")
@@ -710,6 +711,7 @@ def test_a_server_rebuilt_under_its_name_joins_and_its_old_entry_goes(
     assert again.engine.node_id != old_id
 
 
+@pytest.mark.full
 def test_a_rebuilt_server_killed_after_every_change_ends_the_same() -> None:
     def story(apply: Apply) -> None:
         world = cluster()

@@ -465,6 +465,7 @@ def test_nobody_goes_while_another_node_is_away() -> None:
 @pytest.mark.parametrize("death", ["agent", "power"])
 @pytest.mark.parametrize("name", ["worker21", "server11"])
 @pytest.mark.parametrize("after", range(1, 12))
+@pytest.mark.full
 def test_killed_after_every_change(name: str, after: int, death: str) -> None:
     """On a worker and on the acting server, which leads the Swarm, too."""
     world = updated_cluster()

@@ -524,6 +524,7 @@ BEFORE: dict[str, tuple[Callable[[], Machine], Alteration]] = {
 
 @pytest.mark.parametrize("rude", ["goes-on", "engine-restarts", "power-is-lost"])
 @pytest.mark.parametrize("start", BEFORE)
+@pytest.mark.full
 def test_killed_after_any_change(start: str, rude: str) -> None:
     """An Engine started then starts, is never open without TLS, and has all of it in the end."""
     make_machine, change = BEFORE[start]

@@ -716,6 +716,7 @@ def test_a_workers_first_boot_in_order() -> None:
 
 @pytest.mark.parametrize("name_of_killed", ["server11", "worker21"])
 @pytest.mark.parametrize("loses_power", [False, True])
+@pytest.mark.full
 def test_killed_after_any_change(name_of_killed: str, loses_power: bool) -> None:
     """From two machines that are on for the first time to two whose Engines have their ports."""
 
