@@ -304,7 +304,8 @@ def test_a_watch_wakes_when_the_main_process(
         if unit == STARTS:
             return said().count("asks") > 2
         pid = "$(systemctl show --value --property=MainPID watch)"
-        return "pidfd" in machine.sh(f"ls -l /proc/{pid}/fd")
+        # ls fails when a file is closed while it lists them.
+        return "pidfd" in machine.sh(f"ls -l /proc/{pid}/fd", check=False)
 
     wait_until(is_at_work, SETTLE_S, "the watch to begin")
     assert "woken" not in said()
