@@ -36,10 +36,13 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[backups
 def test_a_node_that_comes_gets_its_labels_and_its_share(site: backups.Site) -> None:
     server = site["server-g1"]
     on_ssd = "--constraint=node.labels.disk==ssd"
+    # A worker is ready before a server has given it its labels.
+    wait_until(lambda: backups.labels(server).keys() == FIRST.keys(), 120, "both to have labels")
     traffic.make_network(server, server)
     traffic.create(server, "six", on_ssd, replicas=6)
     traffic.start_client(server, "six")
     before = traffic.tasks(server, "six")
+    assert Counter(before.values()) == dict.fromkeys(FIRST, 3)
     spec = traffic.inspect(server, "six")["Spec"]
     [newcomer] = site.make(SECOND)
 
@@ -127,5 +130,7 @@ def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(site: backups
     left = traces(server)
     assert left["swarm"] == left["members"] == left["catalogue"] == sorted(staying)
     for key in left["keys"]:
+        if key.endswith("/changes"):
+            continue  # the last dozen that a node has seen, among them who came and went
         value = cluster.ask_consul(server, f"kv/{key}?raw")
         assert not [round_ for round_ in range(ROUNDS) if f"worker-{round_}x" in value], key
