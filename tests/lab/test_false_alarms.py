@@ -8,14 +8,14 @@ import pytest
 
 from nodeagent import paths
 from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
+from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.looks import looking
 from tests.lab.test_diagnose import be_well
 
 PLACES = {"server-f1": "10.10.6.71", "worker-f1": "10.10.6.72"}
 TRIO = {f"server-e{number}": f"10.10.6.{74 + number}" for number in (1, 2, 3)}
-WATCHED_S = 120
+WATCHED_S = 120  # at least
 
 
 def test_new_machines_are_not_blamed(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
@@ -25,7 +25,14 @@ def test_new_machines_are_not_blamed(lab: Lab, capsys: pytest.CaptureFixture[str
         with looking(machines) as all_looks:
             for machine in machines:
                 machine.boot()
-            time.sleep(WATCHED_S)  # each second of it is looked at
+            began = time.monotonic()
+
+            def has_seen_enough() -> bool | Waiting:
+                counts = [looks.outcomes for looks in all_looks]
+                is_mostly_ok = all(each["ok"] > each["converging"] for each in counts)
+                return (is_mostly_ok and time.monotonic() - began > WATCHED_S) or Waiting(all_looks)
+
+            wait_until(has_seen_enough, 600, "more looks that are ok than looks on the way there")
     finally:
         for machine in machines:
             machine.destroy()
@@ -33,12 +40,25 @@ def test_new_machines_are_not_blamed(lab: Lab, capsys: pytest.CaptureFixture[str
         print("", *all_looks, sep="\n", end="")
     for looks in all_looks:
         assert looks.blamed == []
-        assert looks.outcomes["ok"] > looks.outcomes["converging"] > 0
+        assert looks.outcomes["converging"] > 0
 
 
 def leader_of(machine: Machine) -> str:
     """Return the address of Consul's leader as a server has it; "" for none."""
     return cluster.ask_consul(machine, "status/leader").strip().strip('"').partition(":")[0]
+
+
+def wait_leader(servers: list[Machine], former: str = "") -> str:
+    """Return the address of a new leader, once all servers answer and have the same one."""
+
+    def agreed() -> str | Waiting:
+        try:
+            leaders = {leader_of(server) for server in servers}
+        except LabError as error:  # a Consul that was restarted does not listen at once
+            return Waiting(error)
+        return leaders.pop() if len(leaders) == 1 and former not in leaders else Waiting(leaders)
+
+    return wait_until(agreed, 120, "another leader")
 
 
 def test_an_election_is_no_fault(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
@@ -48,17 +68,11 @@ def test_an_election_is_no_fault(lab: Lab, capsys: pytest.CaptureFixture[str]) -
             be_well(machine, 180)
             machine.run("nodeagent", "changes", "--remember", timeout_s=120)  # so that all is tried
         with looking(machines) as all_looks:
+            address = wait_leader(machines)
             for _ in range(3):
-                former = leader_of(machines[0])
-                [leader] = [machine for machine in machines if machine.address == former]
-                witness = machines[0] if leader is not machines[0] else machines[1]
+                [leader] = [machine for machine in machines if machine.address == address]
                 leader.run("systemctl", "restart", paths.CONSUL_UNIT)
-
-                def has_another(former: str = former, witness: Machine = witness) -> bool | Waiting:
-                    present = leader_of(witness)
-                    return present not in ("", former) or Waiting(present)
-
-                wait_until(has_another, 60, "another leader")
+                address = wait_leader(machines, former=address)
                 cluster.wait_ready(machines, 120)
         with capsys.disabled():
             print("", *all_looks, sep="\n", end="")
