@@ -45,9 +45,11 @@ def ignore() -> None:
 
 @contextlib.contextmanager
 def served(directory: Path, place: str, **http: object) -> Iterator[None]:
-    """A registry that lets in one account, with the image for Consul."""
+    """Be in a network with nothing but a registry, which lets in one account and has Consul."""
+    # A new box has to fetch these three, and that network leads nowhere.
     host.prepare(packages={"skopeo": "/usr/bin/skopeo"})
     program = registry.program()
+    source = f"docker-archive:{images.consul_archive()}"
     config = {
         "version": 0.1,
         "storage": {"filesystem": {"rootdirectory": str(directory / "images")}},
@@ -56,16 +58,17 @@ def served(directory: Path, place: str, **http: object) -> Iterator[None]:
     }
     file = directory / "registry.json"
     file.write_text(json.dumps(config))
-    with Process(program, "serve", file, log=directory / "log") as process:
+    with own_network():
+        run("ip", "address", "add", ELSEWHERE.partition(":")[0], "dev", "lo")
+        with Process(program, "serve", file, log=directory / "log") as process:
 
-        def listens() -> bool | Waiting:
-            process.must_run()
-            return bool(run("ss", "-Hltn", "sport = 5000").stdout) or Waiting("no port")
+            def listens() -> bool | Waiting:
+                process.must_run()
+                return bool(run("ss", "-Hltn", "sport = 5000").stdout) or Waiting("no port")
 
-        wait_until(listens, 20, "the registry")
-        source = f"docker-archive:{images.consul_archive()}"
-        run(*COPY, source, f"docker://{place}/hashicorp/consul:1", timeout_s=60)
-        yield
+            wait_until(listens, 20, "the registry")
+            run(*COPY, source, f"docker://{place}/hashicorp/consul:1", timeout_s=60)
+            yield
 
 
 @pytest.fixture
@@ -80,7 +83,7 @@ def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def real(tmp_path: Path, account: None) -> Iterator[Images]:
     """The adapter, in a network with nothing but a registry."""
-    with own_network(), served(tmp_path, PLACE):
+    with served(tmp_path, PLACE):
         yield Images()
 
 
@@ -213,10 +216,8 @@ def test_a_registry_with_tls(
     monkeypatch.setattr(image_registry, "CERTIFICATES", tmp_path / "certs.d")
     monkeypatch.setattr(image_registry, "CA_FILE", tmp_path / "trusted.pem")
     tls = {"certificate": str(tmp_path / "keys.pem"), "key": str(tmp_path / "keys.pem")}
-    with own_network():
-        run("ip", "address", "add", "10.9.9.9/32", "dev", "lo")
-        with served(tmp_path, place, tls=tls):
-            assert pulls(Images(), f"{place}/hashicorp/consul:1", tmp_path)
+    with served(tmp_path, place, tls=tls):
+        assert pulls(Images(), f"{place}/hashicorp/consul:1", tmp_path)
 
 
 @pytest.mark.parametrize("packer", ["cat", "gzip", "zstd"])
