@@ -1,6 +1,6 @@
 """What is seen of containers, by files that are written as dockerd writes them.
 
-tests/lab/test_services.py has them from a real Engine.
+The lab has them from a real Engine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A manager's log, as raft leaves it at its worst. tests/lab/test_backups.py has real ones."""
+"""A manager's log, as raft leaves it at its worst. The lab has real ones."""
 
 from __future__ import annotations
 

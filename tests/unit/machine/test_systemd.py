@@ -84,7 +84,7 @@ def test_a_file_of_environment_is_read_each_time(
 
 
 def test_words_of_a_command_that_stand_in_drop_ins() -> None:
-    """docker-machine's has the whole command; tests/lab/test_pages.py has systemd read one."""
+    """docker-machine's has the whole command; in the lab, systemd reads one."""
     drop_ins = {
         "/10-machine.conf": "[Service]\nExecStart=\nExecStart=/bin/dockerd $ONE $TWO\n",
         "/20-owner.conf": '[Service]\n# ExecStart=\nEnvironment="TWO=--two"\n',

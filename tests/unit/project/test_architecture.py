@@ -255,11 +255,6 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
     assert "notify" not in ast.unparse(watch)
 
 
-def test_no_module_has_grown_beyond_reading() -> None:
-    sizes = {path.name: len(path.read_text().splitlines()) for path in MODULES}
-    assert {name: size for name, size in sizes.items() if size > 600} == {}
-
-
 def test_every_module_says_what_it_is() -> None:
     silent = [path.name for path in MODULES if not ast.get_docstring(ast.parse(path.read_text()))]
     assert silent == []

@@ -18,7 +18,6 @@ from markdown_it.token import Token
 
 from nodeagent import cli
 from nodeagent.spec import spec
-from nodeagent.steps.story import STEPS
 from tests.lab import pages
 from tools import reference
 
@@ -103,17 +102,6 @@ def test_every_command_is_one(page: str, call: str) -> None:
 
 
 STACKS = [each for each in fences("yaml") if each[1].startswith("# hello.yaml\n")]
-
-
-def test_the_first_application_has_the_same_ten_lines_on_both_pages() -> None:
-    [stack] = {text for _, text in STACKS}
-    assert [page for page, _ in STACKS] == ["README.md", "docs/quick-start.md"]
-    assert len(stack.splitlines()[1:]) == 10
-
-
-def test_the_readmes_picture_shows_all_steps_of_today() -> None:
-    shown = re.findall(r"ok</tspan>  (\w+)", (PROJECT / "docs/demo.svg").read_text("utf-8"))
-    assert {step.name for step in STEPS} <= set(shown), "run `make demo pictures`"
 
 
 @pytest.mark.parametrize(

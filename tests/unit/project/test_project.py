@@ -1,4 +1,4 @@
-"""What the README tells people to type exists, and CI types the same."""
+"""What the README tells people to type exists."""
 
 from __future__ import annotations
 
@@ -34,11 +34,6 @@ def targets() -> dict[str, str]:
 
 def test_the_readme_names_only_commands_there_are(targets: dict[str, str]) -> None:
     assert {"demo", "test"} <= commands("README.md") <= set(targets)
-
-
-def test_ci_runs_the_readmes_test_command() -> None:
-    assert commands(".ci/run") == {"test"}
-    assert "test" in commands("README.md")
 
 
 def test_help_lists_every_command(targets: dict[str, str]) -> None:

@@ -20,7 +20,6 @@ import pytest
 
 from tests.lab import host
 from tests.lab.pages import DOCS
-from tests.unit.project.named_tests import TESTS
 
 pytestmark = pytest.mark.full
 
@@ -63,7 +62,7 @@ def measured(site: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, 
     names = [str(page.relative_to(site)) for page in sorted(site.glob("**/*.html"))]
     pages = [name for name in names if (DOCS / name).with_suffix(".md").exists()]
     (site / "pages.json").write_text(json.dumps(pages))
-    shutil.copy(TESTS / "data/measure_site.html", site)
+    shutil.copy(DOCS.parent / "tests/data/measure_site.html", site)
     answers: queue.Queue[bytes] = queue.Queue()
 
     class Handler(http.server.SimpleHTTPRequestHandler):

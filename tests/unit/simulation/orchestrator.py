@@ -2,7 +2,7 @@
 
 It follows swarmkit's manager/orchestrator: `IsTaskDirty`, the updater with its failure actions and
 rollbacks, and the restart of a task. Where the real one chooses at random, this one takes the
-worse. tests/lab/test_moves.py has some of these stories on real Engines.
+worse. The lab has some of these stories on real Engines.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whom closed ports let in. tests/lab/test_rented_machines.py has the kernel's word."""
+"""Whom closed ports let in. The lab tries the rules on a real kernel."""
 
 from __future__ import annotations
 

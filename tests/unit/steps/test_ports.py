@@ -1,4 +1,4 @@
-"""The step `ports`: what is there in, plan out. tests/lab/test_ports.py has the kernel's word."""
+"""The step `ports`: what is there in, plan out. The lab tries the rules on a real kernel."""
 
 from __future__ import annotations
 
