@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,9 +19,8 @@ from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.updater import Upgrade
 from nodeagent.paths import NEEDRESTART
 from nodeagent.steps.updates.step import GUARDS
+from tests import programs
 from tests.lab.host import run
-
-pytestmark = pytest.mark.skipif(shutil.which("apt-get") is None, reason="there is no apt here")
 
 PACKAGE = "Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: x <x@example.com>\n"
 FILE = b"no package, but nobody installs it"
@@ -31,6 +29,11 @@ Dir "{place}";
 Dir::State::status "{place}/status";
 APT::Sandbox::User "root";
 """
+
+
+@pytest.fixture(autouse=True)
+def need_apt() -> None:
+    programs.need("apt-get", package="apt")
 
 
 @pytest.fixture
@@ -97,11 +100,10 @@ def sign(source: Path, keyring: Path, lifetime: str) -> None:
             keys.write(Path(home, "key").read_bytes())
 
 
-@pytest.mark.skipif(
-    shutil.which("gpg") is None, reason="apt only verifies; to sign an index: apt-get install gpg"
-)
 def test_an_index_whose_signature_has_expired(place: Path) -> None:
     """By itself apt-get only warns where it has an older index, and would find nothing new."""
+    programs.need("gpg", package="gpg")  # apt only verifies, and cannot sign
+    programs.need("gpg-agent", package="gpg-agent")
     publish(place, "Debian-Security", "2")
     source, keyring = place / "Debian-Security", place / "keys.gpg"
     (place / "etc/apt/sources.list").write_text(f"deb [signed-by={keyring}] copy:{source} ./\n")
@@ -142,9 +144,9 @@ def test_unattended_upgrades_leaves_the_engines_packages_alone(place: Path) -> N
         assert not any(re.match(pattern, package) for pattern in patterns), package
 
 
-@pytest.mark.skipif(shutil.which("perl") is None, reason="there is no perl here")
 def test_needrestart_leaves_the_engines_alone(tmp_path: Path) -> None:
     """Its settings are a program in Perl, and it goes by the first pattern that matches a unit."""
+    programs.need("perl", package="perl-base")
     _, text = GUARDS[NEEDRESTART.parent]
     file = tmp_path / "nodeagent.conf"
     file.write_text(text, "utf-8")

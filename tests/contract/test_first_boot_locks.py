@@ -11,12 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from tests import programs
 from tests.contract.test_apt import HOLD
 from tests.lab import repositories
 from tests.lab.cluster import PROJECT
 from tests.lab.host import run
-
-pytestmark = pytest.mark.skipif(shutil.which("apt-get") is None, reason="there is no apt here")
 
 CONFIG = """
 Dir "{root}";
@@ -36,6 +35,7 @@ INSTALL = "import bootstrap; bootstrap.LOCK_PAUSE_S = 0.1; bootstrap.apt_install
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """The root directory of a machine whose only source has the package `tool`."""
+    programs.need("apt-get", package="apt")
     for path in (
         *("bin", "etc/apt/apt.conf.d", "etc/apt/preferences.d", "var/log/apt", "var/lib/dpkg"),
         *("var/lib/apt/lists/partial", "var/cache/apt/archives/partial", "source"),

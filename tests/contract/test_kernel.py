@@ -6,17 +6,15 @@ What update-grub makes of the drop-in and a reboot need a whole machine: with th
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
-
-import pytest
 
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.protocols import Host
 from nodeagent.steps import kernel
 from nodeagent.steps.kernel import KernelState
+from tests import programs
 from tests.contract.surroundings import needs_root
 from tests.unit.fakes import World, make_spec
 
@@ -99,13 +97,9 @@ def test_the_kernel_is_this_one() -> None:
     assert bool(found.config) == config.exists()
 
 
-# The other way of seeing it comes with systemd, which a box that runs the contract tests alone, a
-# container's image say, may be without: then there is nothing to compare with.
-@pytest.mark.skipif(not shutil.which("systemd-detect-virt"), reason="no systemd-detect-virt here")
 def test_a_container_is_what_systemd_calls_one() -> None:
-    told = subprocess.run(
-        ["systemd-detect-virt", "--container"], capture_output=True, text=True, check=False
-    )
+    detect = programs.need("systemd-detect-virt", package="systemd")
+    told = subprocess.run([detect, "--container"], capture_output=True, text=True, check=False)
     # It finds others by what only their own kernel or first process tells.
     by_mark = {"docker", "podman", "systemd-nspawn", "lxc"}
     assert seen(ALL_OFF).is_container == (told.stdout.strip() in by_mark)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -21,14 +20,11 @@ import pytest
 from nodeagent.errors import AnotherKey, HostError, NotReached
 from nodeagent.machine.adapters import ssh
 from nodeagent.machine.adapters.ssh import SshClient
+from tests import programs
 from tests.contract.surroundings import own_network
 from tests.lab.host import run, wait_until
 
-SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-pytestmark = [
-    pytest.mark.skipif(SSHD is None, reason="sshd is missing: apt-get install openssh-server"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="logs in as root"),
-]
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="logs in as root")
 HERE = "127.0.0.1"
 STRANGER = {
     "interfaces": [["eth0", "192.0.2.11/24"]],
@@ -81,8 +77,8 @@ class Owner:
         ]
         (self.home / "sshd").write_text("\n".join(lines) + "\n")
         Path("/run/sshd").mkdir(exist_ok=True)  # where sshd has its unprivileged half
-        assert SSHD is not None
-        command = [SSHD, "-D", "-f", f"{self.home}/sshd", "-E", f"{self.home}/log"]
+        sshd = programs.need("sshd", package="openssh-server")
+        command = [str(sshd), "-D", "-f", f"{self.home}/sshd", "-E", f"{self.home}/log"]
         with subprocess.Popen(command) as server:
             try:
                 wait_until(self._is_up, 10, "sshd")
@@ -108,12 +104,13 @@ def fingerprint(key: Path) -> str:
 
 @pytest.fixture
 def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Owner:
+    client = programs.need("ssh", package="openssh-client")
     with socket.create_server((HERE, 0)) as free:
         owner = Owner(tmp_path, free.getsockname()[1])
     (tmp_path / "demo").mkdir()
     (tmp_path / "bin").mkdir()
     program = tmp_path / "bin/ssh"  # ssh(1) looks in the user's real home, whatever HOME says
-    program.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {tmp_path}/config "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {client} -F {tmp_path}/config "$@"\n')
     program.chmod(0o755)
     owner.configure(f"Port {owner.port}")
     owner.configure(f"IdentityFile {new_key(tmp_path, 'key')}")

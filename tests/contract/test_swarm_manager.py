@@ -1,7 +1,7 @@
 """What the program relies on in classic Swarm, asked of the lab's stand-in and of the real 1.2.9.
 
-The real one is there where `NODEAGENT_LAB_SWARM` names a build of it. What it did stands in
-tests/golden/swarm.*.json; with `NODEAGENT_GOLDEN=write` as well, that is written again.
+No package has the real one: it is asked only where `NODEAGENT_LAB_SWARM` names a build of it. What
+it did stands in tests/golden/swarm.*.json; `NODEAGENT_GOLDEN=write` as well writes that again.
 """
 # ruff: noqa: ARG001 - a fixture may be needed for what it does alone
 
@@ -327,7 +327,7 @@ def engines(network: None, authority: Authority) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="module", params=["stand-in", "real"])
+@pytest.fixture(scope="module", params=["stand-in", "real"] if versions.swarm() else ["stand-in"])
 def rig(
     request: pytest.FixtureRequest,
     engines: None,
@@ -335,8 +335,6 @@ def rig(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Rig]:
     binary = versions.swarm()
-    if request.param == "real" and binary is None:
-        pytest.skip("NODEAGENT_LAB_SWARM names no build of Swarm 1.2.9")
     program = (binary,) if request.param == "real" and binary else STANDIN
     top = tmp_path_factory.mktemp(request.param)
     node = ConsulNode(images.consul_binary(), top / "consul", 2, expect=1, dns=-1)
