@@ -59,6 +59,11 @@ def own_network() -> Iterator[None]:
             call(libc.setns, before.fileno(), CLONE_NEWNET)
 
 
+def offline() -> contextlib.AbstractContextManager[None]:
+    """`own_network` for root, who alone can have one: for programs that might call their makers."""
+    return own_network() if os.geteuid() == 0 else contextlib.nullcontext()
+
+
 class Process:
     """A process that is killed at the end of the block, or when the tests are killed."""
 

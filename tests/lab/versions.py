@@ -10,10 +10,10 @@ Each has a variable of the environment for its path:
 | `NODEAGENT_LAB_CONSUL_TEMPLATE` | a `consul-template`; its test is left out without |
 | `NODEAGENT_LAB_SWARM` | a `swarm` 1.2.9, of which there is no package |
 | `NODEAGENT_LAB_DOCTL` | a `doctl`, in place of a stand-in |
-| `NODEAGENT_LAB_TOFU` | a `tofu` or `terraform`; its test is left out without |
-| `NODEAGENT_LAB_PROVIDER` | for it: `terraform-provider-digitalocean` |
-| `NODEAGENT_LAB_PACKER` | a `packer` newer than Debian's 1.6 |
-| `NODEAGENT_LAB_PLUGIN` | for it: `packer-plugin-digitalocean` |
+| `NODEAGENT_LAB_PROVIDER` | a `terraform-provider-digitalocean` 2; its test is left out without |
+| `NODEAGENT_LAB_PLUGIN` | a `packer-plugin-digitalocean`, in place of that in Debian's Packer |
+
+Packer, OpenTofu and Caddy themselves come from conda-forge (conda.py).
 """
 
 from __future__ import annotations
@@ -115,6 +115,14 @@ def swarm() -> Path | None:
 
 def doctl() -> Path | None:
     return named("NODEAGENT_LAB_DOCTL")
+
+
+def terraform_provider() -> Path | None:
+    return named("NODEAGENT_LAB_PROVIDER")
+
+
+def packer_plugin() -> Path | None:
+    return named("NODEAGENT_LAB_PLUGIN")
 
 
 def engine_programs(dockerd: Path) -> Mapping[str, Path]:

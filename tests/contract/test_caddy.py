@@ -1,0 +1,24 @@
+"""The Caddyfile of examples/production is one that the real Caddy takes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from tests.contract.surroundings import offline
+from tests.lab import conda
+from tests.lab.cluster import PROJECT
+from tests.lab.host import run
+
+CADDYFILE = PROJECT / "examples/production/Caddyfile"
+
+
+def test_the_caddyfile_is_valid_and_formatted(tmp_path: Path) -> None:
+    """`validate` sets up every module and starts none. Bad formatting is one of its warnings."""
+    caddy = conda.caddy()
+    with offline():
+        validated = run(caddy, "validate", "--config", CADDYFILE, env={"HOME": str(tmp_path)})
+    log = [json.loads(line) for line in validated.stderr.splitlines()]
+    warnings = [entry["msg"] for entry in log if entry["level"] != "info"]
+    # The site on port 80 is meant to be so: it passes the challenges on.
+    assert [text for text in warnings if "listening only on the HTTP port" not in text] == []
