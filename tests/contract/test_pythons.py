@@ -1,0 +1,75 @@
+"""The release's one file under each Python that it is built for, as on an owner's laptop."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nodeagent import __version__
+from tests.contract.surroundings import offline
+from tests.lab import cluster, conda
+from tests.lab.cluster import PROJECT
+from tests.lab.host import run
+from tools.build_release import PYTHONS
+
+CLUSTER = "cluster: demo\nservers: 3\naddress: metadata:private\njoin: [10.10.0.11]\n"
+
+
+@dataclass(frozen=True)
+class Release:
+    """The release's file, and the Python that runs it. It unpacks itself into `home`."""
+
+    python: Path
+    file: Path
+    home: Path
+
+    def run(self, *words: str | Path, input: str | None = None, **variables: str) -> str:
+        """What it prints. It has to succeed, and without a warning of Python's."""
+        env = {"PATH": os.defpath, "HOME": str(self.home), **variables}
+        with offline():
+            # -S: what is installed beside this Python must not make up for what the file lacks.
+            done = run(self.python, "-S", self.file, *words, input=input, env=env, cwd=self.home)
+        assert "Warning:" not in done.stderr
+        return done.stdout
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """One for all Pythons, as on a machine that is upgraded to the next one."""
+    return tmp_path_factory.mktemp("home")
+
+
+@pytest.fixture(params=PYTHONS)
+def release(request: pytest.FixtureRequest, home: Path) -> Release:
+    return Release(conda.python(request.param), cluster.release(), home)
+
+
+def test_every_module_imports(release: Release) -> None:
+    script = Path(__file__).with_name("import_all.py")
+    imported = set(release.run(script, SHIV_INTERPRETER="1").split())
+    expected = {"_cffi_backend", "yaml._yaml"}  # compiled for each Python apart
+    for file in (PROJECT / "nodeagent").rglob("[!_]*.py"):
+        expected.add(".".join(file.relative_to(PROJECT).with_suffix("").parts))
+    assert expected - imported == set()
+
+
+def test_the_verbs_for_a_laptop_work(release: Release, tmp_path: Path) -> None:
+    assert release.run("--version").startswith(f"nodeagent {__version__} (build ")
+    assert "user-data" in release.run("--help")
+    schema = json.loads((PROJECT / "docs/node.schema.json").read_text("utf-8"))
+    assert json.loads(release.run("schema")) == schema
+
+    secrets, cluster_file = tmp_path / "secrets.json", tmp_path / "cluster.yaml"
+    cluster_file.write_text(CLUSTER, "utf-8")
+    release.run("secrets", "new", secrets)
+    user_data = release.run("user-data", "--role", "server", "--secrets", secrets, cluster_file)
+    written = yaml.safe_load(user_data)["write_files"]
+    files = {Path(file["path"]).name: file["content"] for file in written}
+    assert json.loads(files["secrets.json"]) == json.loads(secrets.read_text("utf-8"))
+    spec = json.loads(release.run("validate", "--json", "-", input=files["node.yaml"]))
+    assert (spec["cluster"], spec["role"]) == ("demo", "server")
