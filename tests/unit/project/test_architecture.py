@@ -4,26 +4,29 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import functools
+import importlib
+import importlib.util
 import inspect
 import re
 import subprocess
 import sys
+import types
 import typing
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from nodeagent.converge import changes, cluster_changes, consul_changes
 from nodeagent.converge.changes import Change, PullImage
 from nodeagent.converge.cycle import preview, run_cycle
-from nodeagent.converge.plan import change
+from nodeagent.converge.plan import Step, change
 from nodeagent.errors import Secret
-from nodeagent.machine.model import Container, Policy, RaftPeer, Service, Token
-from nodeagent.operations import recovery_changes
+from nodeagent.machine.model import Container
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.spec import Spec
-from nodeagent.spec.worker_requests import EngineRequest, Request
+from nodeagent.spec.worker_requests import EngineRequest
 from nodeagent.steps import swarm
 from nodeagent.steps.story import STEPS
 from tests.unit.fakes import World, make_spec
@@ -31,7 +34,33 @@ from tests.unit.fakes import World, make_spec
 ROOT = Path(__file__).parents[3]
 PRODUCT = ROOT / "nodeagent"
 RUFF = Path(sys.executable).with_name("ruff")
-MODULES = sorted(PRODUCT.rglob("*.py"))
+#: The text of every file of the program, by its path below nodeagent/.
+SOURCES = {
+    str(path.relative_to(PRODUCT)): path.read_text("utf-8")
+    for path in sorted(PRODUCT.rglob("*.py"))
+}
+ADAPTERS = "machine/adapters/"
+
+
+@functools.cache
+def nodes_of(text: str) -> tuple[ast.AST, ...]:
+    """Return all nodes of a module's syntax tree, the module's own first."""
+    return tuple(ast.walk(ast.parse(text)))
+
+
+def module_name(file: str) -> str:
+    """Return `nodeagent.steps.dns` for `steps/dns.py`, and a package's name for its own file."""
+    name = f"nodeagent/{file}".removesuffix(".py").removesuffix("/__init__")
+    return name.replace("/", ".")
+
+
+def every_definition() -> list[object]:
+    """Return what the program's modules hold at their top level; `__main__` would run it."""
+    found: list[object] = []
+    for file in SOURCES:
+        if file != "__main__.py":
+            found += vars(importlib.import_module(module_name(file))).values()
+    return found
 
 
 def ruff(text: str, as_file: str) -> str:
@@ -74,6 +103,13 @@ def test_a_sleep_by_any_name_is_seen() -> None:
     assert "TID251" in ruff(probe, "nodeagent/daemon_probe.py")
 
 
+def test_ruff_looks_at_every_file() -> None:
+    """It skips what .gitignore names, and any folder that is called `build` or `dist`."""
+    command = [str(RUFF), "check", "--show-files", "nodeagent"]
+    shown = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=True).stdout
+    assert {str(PRODUCT / file) for file in SOURCES} - set(shown.splitlines()) == set()
+
+
 def floors() -> dict[str, str]:
     """Each folder and file of the program, from the top down, and the highest it may import."""
     page = (ROOT / "docs/how-it-works.md").read_text("utf-8")
@@ -88,37 +124,49 @@ def floor_of(module: str) -> str:
     return name if (PRODUCT / name).is_dir() else f"{name}.py"
 
 
-def imported_by(text: str) -> set[str]:
-    """The modules of ours that a module imports, at its top or when it runs."""
+def imported_by(file: str, text: str) -> set[str]:
+    """The modules of ours that a file imports, at its top or when it runs."""
+    package = ".".join(Path("nodeagent", file).parent.parts)
     found = set()
-    for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.ImportFrom) and node.module == "nodeagent":
-            names = (f"nodeagent.{name.name}" for name in node.names)
-            found |= {name for name in names if not name.endswith("__")}
-        elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("nodeagent."):
-            found.add(str(node.module))
-        elif isinstance(node, ast.Import):
-            found |= {name.name for name in node.names if name.name.startswith("nodeagent.")}
-    return found
+    for node in nodes_of(text):
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            source = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            if source == "nodeagent":
+                found |= {f"nodeagent.{alias.name}" for alias in node.names}
+            else:
+                found.add(source)
+    return {name for name in found if name.startswith("nodeagent.") and not name.endswith("__")}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import nodeagent.agent",
+        "from nodeagent import agent",
+        "from nodeagent.agent import daemon",
+        "from .. import agent",
+        "from ..agent import daemon",
+        "def later():\n    from nodeagent.agent import daemon",
+    ],
+)
+def test_an_import_in_any_form_is_seen(line: str) -> None:
+    assert imported_by("steps/probe.py", line) == {"nodeagent.agent"}
 
 
 def test_a_folder_imports_only_what_is_below_it() -> None:
     highest = floors()
     order = list(highest)
-    files = {path.name for path in PRODUCT.iterdir() if path.is_file()}
-    assert files == {"__init__.py", "__main__.py", "py.typed", "cli.py", "errors.py", "paths.py"}
-    folders = {path.parent.name for path in PRODUCT.glob("*/__init__.py")}
-    assert set(order) == {*folders, "cli.py", "errors.py", "paths.py"}
+    assert {file.partition("/")[0] for file in SOURCES} == {*order, "__init__.py", "__main__.py"}
+    highest |= {"__init__.py": "", "__main__.py": "cli.py"}
     upwards = []
-    for path in MODULES:
-        module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        if module in ("nodeagent.__init__", "nodeagent.__main__"):
-            continue
-        here = floor_of(module)
+    for file, text in SOURCES.items():
+        here = file.partition("/")[0]
         allowed = order[order.index(highest[here]) :] if highest[here] else []
         upwards += [
-            f"{module} imports {other}"
-            for other in imported_by(path.read_text("utf-8"))
+            f"{file} imports {other}"
+            for other in imported_by(file, text)
             if floor_of(other) not in (here, *allowed)
         ]
     assert upwards == []
@@ -153,7 +201,7 @@ def touches_the_disk(text: str) -> list[str]:
     Of `replace`, a path's takes one argument and a text's two; dataclasses.replace takes names.
     """
     found = []
-    for node in ast.walk(ast.parse(text)):
+    for node in nodes_of(text):
         if isinstance(node, ast.Import):
             found += [name.name for name in node.names if name.name in (set(WRITERS) - {"shutil"})]
         elif isinstance(node, ast.ImportFrom) and node.module in ("os", *WRITERS):
@@ -227,28 +275,31 @@ def test_what_does_not_touch_the_disk_may_stay(line: str) -> None:
 def test_only_adapters_touch_the_disk() -> None:
     """Where ruff's rule of imports sees nothing, for pathlib is for naming files, too."""
     found = {
-        str(path.relative_to(PRODUCT)): touches_the_disk(path.read_text())
-        for path in MODULES
-        if path.parent.name != "adapters"
+        file: touches_the_disk(text)
+        for file, text in SOURCES.items()
+        if not file.startswith(ADAPTERS)
     }
     assert {name: calls for name, calls in found.items() if calls} == {}
 
 
 def test_only_the_clock_waits() -> None:
     """Also among the adapters, which ruff lets sleep: threads wait for their stop instead."""
-    sleepers = [
-        path.name for path in MODULES if re.search(r"\bsleep\(", path.read_text()) is not None
-    ]
+    sleepers = [file for file, text in SOURCES.items() if re.search(r"\bsleep\(", text)]
     assert sleepers == []
-    assert "_woken.wait(" in (PRODUCT / "machine" / "adapters" / "clock.py").read_text()
+    assert "_woken.wait(" in SOURCES[f"{ADAPTERS}clock.py"]
 
 
 def test_only_the_loop_feeds_the_watchdog() -> None:
     """Nowhere that another thread runs: watchers and adapters never do."""
-    feeders = {path.name for path in MODULES if 'WATCHDOG="1"' in path.read_text()}
-    called = {"cycle.py", "changes.py", "cluster_changes.py", "members.py"}
-    assert feeders == {"daemon.py", *called}
-    tree = ast.parse((PRODUCT / "agent" / "daemon.py").read_text())
+    feeders = {file for file, text in SOURCES.items() if 'WATCHDOG="1"' in text}
+    assert feeders == {
+        "agent/daemon.py",
+        "converge/cycle.py",
+        "converge/changes.py",
+        "converge/cluster_changes.py",
+        "steps/members.py",
+    }
+    tree = ast.parse(SOURCES["agent/daemon.py"])
     [watch] = [
         node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "watch"
     ]
@@ -256,7 +307,12 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
 
 
 def test_every_module_says_what_it_is() -> None:
-    silent = [path.name for path in MODULES if not ast.get_docstring(ast.parse(path.read_text()))]
+    silent = []
+    for file, text in SOURCES.items():
+        module = nodes_of(text)[0]
+        assert isinstance(module, ast.Module)
+        if not ast.get_docstring(module):
+            silent.append(file)
     assert silent == []
 
 
@@ -271,62 +327,116 @@ def test_steps_stand_in_order_and_what_they_require_comes_first() -> None:
 
 def test_a_step_module_is_observe_and_diff_and_diff_is_pure() -> None:
     """`diff` is given no host, so it cannot touch one."""
-    for step in STEPS:
-        assert list(inspect.signature(step.observe).parameters)[1] == "host", step.name
-        assert list(inspect.signature(step.diff).parameters) == ["spec", "state"], step.name
+    defined = [step for step in every_definition() if isinstance(step, Step)]
+    assert {step.name for step in defined} > {step.name for step in STEPS}
+    for step in (*STEPS, *defined):
+        assert parameters_of(step.observe)[1] == "host", step.name
+        assert parameters_of(step.diff) == ["spec", "state"], step.name
+        if step.undo is not None:
+            assert parameters_of(step.undo) == ["spec", "state"], step.name
+
+
+def parameters_of(function: Any) -> list[str]:
+    return [name.lstrip("_") for name in inspect.signature(function).parameters]
 
 
 CANARY = "canary-3f1b9c"
-SAMPLES: dict[type, object] = {
-    str: "word",
+#: Fields of these names hold secrets in plain text: a file's content, or a service's environment.
+CONFIDENTIAL = re.compile(r"text|spec|previous|listed|entries|.*(secret|password|token)s?")
+NOT_CONFIDENTIAL = {
+    "PublishSwarm.manager_token",  # the name of a key in Consul
+    "FormerNode.tokens",  # their descriptions
+    "Backup.spec",  # node.yaml, which has no secrets
+}
+#: For types that `sample` cannot make from their fields, or would make without their secrets.
+SAMPLES: dict[object, object] = {
+    bool: True,
     int: 7,
+    float: 7.0,
+    bytes: CANARY.encode(),
     Path: Path("/etc/nodeagent/node.yaml"),
     Secret: Secret(CANARY),
     Container: Container(
         "consul", "image:1", ("consul",), ("agent",), (), "ab", token=Secret(CANARY)
     ),
-    Service: Service("nodeagent", 0, (), {}),
-    Policy: Policy("nodeagent-demo-worker", (("key", "a", "read"),)),
-    Token: Token("accessor", ("policy",), "worker1", Secret(CANARY)),
-    Request: Request("id", "generation", "sealed"),
     EngineRequest: EngineRequest("id", "10.10.0.21", 1, CANARY, CANARY, "", CANARY, CANARY),
     NodeTokens: NodeTokens(Secret(CANARY), {"generation": Secret(CANARY)}),
     ServerSecrets: ServerSecrets(Secret(CANARY), ("PEM",), {"ca": (Secret(CANARY),)}),
-    RaftPeer: RaftPeer("id", "server1", "10.10.0.11"),
-    bool: True,
     Spec: make_spec(),
     Change: PullImage("image:1"),
 }
 
 
-def every_change() -> list[Change]:
-    """One of each kind, made from its fields; a kind with a new sort of field fails here."""
-    found: list[Change] = []
-    for module in (changes, cluster_changes, consul_changes, recovery_changes):
-        for _, kind in inspect.getmembers(module, inspect.isclass):
-            if kind.__module__ != module.__name__ or kind is Change:
-                continue
-            hints = inspect.get_annotations(kind, eval_str=True)
-            assert dataclasses.is_dataclass(kind)
-            made: Any = kind(**{name: sample(name, hint) for name, hint in hints.items()})
-            found.append(made)
-    return found
+def is_change(kind: object) -> bool:
+    """Whether it is a class of the program with the method `apply(host)`, also by inheritance."""
+    if not inspect.isclass(kind) or kind is Change:
+        return False
+    apply = getattr(kind, "apply", None)
+    return inspect.isfunction(apply) and "Host" in apply.__annotations__.values()
 
 
-def sample(name: str, hint: Any) -> object:
-    if name == "text" and hint is str:
-        return f"secret: {CANARY}\n"
-    if typing.get_origin(hint) is tuple:
-        return ("10.10.0.12:2377", "10.10.0.13:2377")
-    return next(SAMPLES[sort] for sort in SAMPLES if sort in (hint, *typing.get_args(hint)))
+CHANGES: list[Any] = sorted(set(filter(is_change, every_definition())), key=repr)
 
 
-def test_there_are_changes_to_speak_of() -> None:
-    assert len(every_change()) >= 18
+def sample(hint: Any, *, is_confidential: bool = False) -> Any:
+    """Return a value of a type, with the canary wherever it can hold a secret."""
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
+    if hint in SAMPLES:
+        return SAMPLES[hint]
+    if hint in (str, Any, object):
+        return CANARY if is_confidential else "word"
+    if dataclasses.is_dataclass(hint):
+        return sample_record(hint)
+    if origin is typing.Literal:
+        return arguments[0]
+    if origin in (typing.Union, types.UnionType):
+        return sample(arguments[0], is_confidential=is_confidential)
+    if origin is None:
+        assert typing.Protocol in hint.__bases__, f"SAMPLES lacks {hint}"
+        return None  # an adapter
+    if issubclass(origin, Mapping):
+        return {"name": sample(arguments[1], is_confidential=is_confidential)}
+    items = [sample(item, is_confidential=is_confidential) for item in arguments if item is not ...]
+    if origin is tuple and ... not in arguments:
+        return tuple(items)
+    return tuple(items * 2)
 
 
-@pytest.mark.parametrize("made", every_change(), ids=lambda made: type(made).__name__)
-def test_every_change_is_one_short_sentence_and_shows_no_secret(made: Change) -> None:
+def sample_record(kind: Any) -> Any:
+    """Return an instance of a dataclass, with a sample in each field."""
+    hints = typing.get_type_hints(kind)
+    values = {}
+    for field in dataclasses.fields(kind):
+        is_confidential = not field.repr or CONFIDENTIAL.fullmatch(field.name) is not None
+        if f"{kind.__name__}.{field.name}" in NOT_CONFIDENTIAL:
+            is_confidential = False
+        if field.init:
+            values[field.name] = sample(hints[field.name], is_confidential=is_confidential)
+    return kind(**values)
+
+
+def test_every_change_in_the_sources_is_found() -> None:
+    """Importing does not find one that is defined inside a function or a class."""
+    written = set()
+    for file, text in SOURCES.items():
+        for node in nodes_of(text):
+            if isinstance(node, ast.ClassDef) and any(map(is_apply, node.body)):
+                written.add(f"{module_name(file)}.{node.name}")
+    found = {f"{kind.__module__}.{kind.__name__}" for kind in CHANGES}
+    assert written - found == {
+        "nodeagent.converge.changes.Change",  # the protocol
+        "nodeagent.machine.swarm_store.SwarmStore",  # it applies an entry of the Raft log
+    }
+
+
+def is_apply(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.FunctionDef) and statement.name == "apply"
+
+
+@pytest.mark.parametrize("kind", CHANGES, ids=lambda kind: kind.__name__)
+def test_every_change_is_one_short_sentence_and_shows_no_secret(kind: type[Change]) -> None:
+    made = sample_record(kind)
     sentence = str(made)
     assert sentence != repr(made), "it has a sentence of its own"
     assert "\n" not in sentence
