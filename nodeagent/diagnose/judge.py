@@ -164,7 +164,7 @@ def _explained(results: list[Result]) -> list[Result]:
     """What another finding explains is its consequence, and no cause itself."""
     results_now = list(results)
     for position, cause in enumerate(results):
-        if results_now[position].status == "explained":
+        if not cause.explains or results_now[position].status == "explained":
             continue
         cause_id = cause.check.id
         for other_position, other in enumerate(results_now):
