@@ -10,6 +10,7 @@ All machines of one role have the same user-data; nothing in it names a machine.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 from dataclasses import dataclass
 from importlib import resources
@@ -190,6 +191,7 @@ def _node(cluster: Cluster, role: Role) -> Spec:
     return Spec(**values)
 
 
+@functools.lru_cache(maxsize=2)  # `bootstrap` checks the text of each role, and then reads it
 def files_of(user_data: str) -> tuple[StagedFile, ...]:
     """Return the files in user-data that `render` has made."""
     document = yaml.safe_load(user_data)
