@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 from collections.abc import Iterator
@@ -12,6 +13,15 @@ import pytest
 from nodeagent.machine.adapters import node
 from nodeagent.machine.protocols import Host
 from tests.unit.fakes import SPEC, Machine, World, make_spec
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _freeze_collected_tests() -> None:
+    """Keep the garbage collector off what pytest has loaded, which lives to the end anyway.
+
+    Each full collection would walk it, and after a fork would copy all its pages.
+    """
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

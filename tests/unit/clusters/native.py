@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import Cycle, make, run_cycle
 from nodeagent.machine.protocols import Host
@@ -46,6 +48,37 @@ def converge(world: World, *machines: Machine) -> None:
         if all(result.is_ready for result in cycles):
             return
     raise AssertionError([result.sentence for result in cycles])
+
+
+def rounds_until_idle(
+    world: World, most: int, run: Callable[[Machine], Cycle | None] = cycle
+) -> Iterator[Cycle]:
+    """Run at most so many rounds of all machines, and yield the result of each machine's.
+
+    They end early when a round has changed nothing and has the same results, at the same time, as
+    the one before. Agents keep nothing between rounds, so all further ones would be the same.
+    `run` runs the round of one machine, or returns None to leave it out.
+    """
+    previous = None
+    for _ in range(most):
+        cycles = []
+        for machine in world.machines.values():
+            result = run(machine)
+            if result is not None:
+                cycles.append(result)
+                yield result
+        times = [machine.clock.t for machine in world.machines.values()]
+        if (cycles, times) == previous and not any(result.made_changes for result in cycles):
+            return
+        previous = (cycles, times)
+
+
+def run_until_idle(
+    world: World, most: int = MOST_ROUNDS, run: Callable[[Machine], Cycle | None] = cycle
+) -> None:
+    """Run the rounds of `rounds_until_idle`."""
+    for _ in rounds_until_idle(world, most, run):
+        pass
 
 
 def converge_after_a_kill(

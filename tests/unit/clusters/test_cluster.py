@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 
 import pytest
@@ -19,6 +20,7 @@ from tests.unit.clusters.native import (
     converge_after_a_kill,
     cycle,
     ready_cluster,
+    run_until_idle,
 )
 from tests.unit.fakes import Machine, World, make_spec
 
@@ -119,13 +121,8 @@ def test_initialiser_dead_for_good_is_superseded_at_every_change() -> None:
     def story(apply: Apply) -> None:
         world = cluster()
         victim, *other_machines = world.machines.values()
-        try:
-            for _ in range(MOST_ROUNDS):
-                cycle(victim, apply)
-                for machine in other_machines:
-                    cycle(machine)
-        except Killed:
-            pass
+        with contextlib.suppress(Killed):
+            run_until_idle(world, run=lambda node: cycle(node, apply if node is victim else None))
         # The other two can go on alone only if there has been a quorum before.
         had_quorum = world.bootstrapped
         victim.lose_power()
@@ -136,8 +133,7 @@ def test_initialiser_dead_for_good_is_superseded_at_every_change() -> None:
             swarm.managers > {victim.name} and swarm.voters == 2 for swarm in world.swarms.values()
         )
         if has_lost_majority:
-            for machine in other_machines * MOST_ROUNDS:
-                cycle(machine)
+            run_until_idle(world, run=lambda node: None if node is victim else cycle(node))
             assert len(world.swarms) == 1
         else:
             converge(world, *other_machines)

@@ -8,7 +8,6 @@ here, and one that no rule knows needs a reason in HARMLESS.
 from __future__ import annotations
 
 import ast
-import json
 import re
 import shlex
 import subprocess
@@ -23,12 +22,12 @@ import nodeagent
 from nodeagent import paths
 from nodeagent.diagnose import advice, diagnose
 from nodeagent.diagnose.checks import engine_questions
-from nodeagent.diagnose.findings import Facts, Finding
+from nodeagent.diagnose.findings import Facts, Finding, Verdict
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
 from tests.unit.diagnose.cases.host import at, told_mtu
 from tests.unit.diagnose.cases.units import STOPPED, unit
-from tests.unit.diagnose.test_diagnose import ALL, facts_of
+from tests.unit.diagnose.test_diagnose import ALL, facts_of, judged
 
 # What only looks, or shows what it would do.
 LOOKS = re.compile(
@@ -106,8 +105,8 @@ class Advice:
 
 def all_advice() -> Iterator[Advice]:
     for case in ALL:
-        facts = facts_of(case)
-        for result in diagnose.diagnose(facts).results:
+        facts, verdict = judged(case)
+        for result in verdict.results:
             if result.finding is not None and result.finding.fix:
                 yield Advice(facts, result.check.id, result.finding)
 
@@ -334,11 +333,12 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
     """Facts may be of another machine (`diagnose --facts`), and people paste what they read."""
     tried = 0
     for case in ALL:
-        dump = json.loads(json.dumps(facts_of(case).dump()))
-        commands = " ".join(commands_of(Facts.load(dump)))
+        facts, verdict = judged(case)
+        dump = facts.dump()
+        commands = " ".join(commands_of(verdict))
         for word in set(words_in(dump)) & set(re.split(r"[\s'\"=,;:]+", commands)) - {""}:
             try:
-                found = commands_of(Facts.load(replaced(dump, word)))
+                found = commands_of(diagnose.diagnose(Facts.load(replaced(dump, word))))
             except ValueError:  # what should be a number is none
                 continue
             for command in found:
@@ -347,6 +347,5 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
     assert tried > 10, "no name comes into any command: the test sees nothing"
 
 
-def commands_of(facts: Facts) -> list[str]:
-    verdict = diagnose.diagnose(facts)
+def commands_of(verdict: Verdict) -> list[str]:
     return [fix for result in verdict.results if result.finding for fix in result.finding.fix]

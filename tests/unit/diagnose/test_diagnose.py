@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import json
 import pkgutil
@@ -65,6 +66,13 @@ def facts_of(case: Case) -> Facts:
     return Facts.load(json.loads(json.dumps(facts.dump())))
 
 
+@functools.cache
+def judged(case: Case) -> tuple[Facts, Verdict]:
+    """Return the facts of a case and the verdict on them, which tests share and must not change."""
+    facts = facts_of(case)
+    return facts, diagnose.diagnose(facts)
+
+
 @pytest.mark.parametrize("role", ["server", "worker", "classic"])
 def test_a_healthy_node_has_nothing_to_be_said(role: str) -> None:
     verdict = diagnose.diagnose(healthy(role))
@@ -98,7 +106,7 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 def test_the_first_finding_is_the_cause(case: Case) -> None:
-    verdict = diagnose.diagnose(facts_of(case))
+    _, verdict = judged(case)
     found = [each for each in verdict.results if each.finding and each.check.id == case.check]
     assert found, diagnose.sentence(verdict)
     assert any(case.words in each.finding.cause for each in found if each.finding), found
@@ -220,7 +228,8 @@ def test_an_engine_with_nftables_needs_no_chains_in_iptables(backend: str) -> No
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 def test_findings_explain_checks_that_there_are(case: Case) -> None:
-    for result in diagnose.diagnose(facts_of(case)).results:
+    _, verdict = judged(case)
+    for result in verdict.results:
         for name in result.finding.explains if result.finding else ():
             assert diagnose.named(name), name
 
@@ -275,19 +284,29 @@ def test_ids_are_unique_and_what_is_required_comes_first() -> None:
 
 def test_no_check_crashes_on_any_single_fact_that_is_missing_or_null() -> None:
     for role in ("server", "worker", "classic"):
-        for source in healthy(role):
-            for value in (GONE, None, {}, []):
-                verdict = diagnose.diagnose(facts_of(Case("", "", "", {source: value}, role=role)))
-                if value is GONE:
-                    crashed = [each for each in verdict.results if each.status == "crash"]
-                    assert crashed == [], source
+        facts = healthy(role)
+        for source in facts:
+            others = {name: value for name, value in facts.sources.items() if name != source}
+            verdict = diagnose.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
+            assert [each for each in verdict.results if each.status == "crash"] == [], source
+            empty: object
+            for empty in (None, {}, []):
+                diagnose.diagnose(Facts({**others, source: empty}, facts.unknown))
+
+
+@pytest.fixture(scope="module")
+def valid_rows() -> set[str]:
+    """The entries of `checks` that have been validated: most are the same in all cases."""
+    return set()
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
-def test_json_is_as_its_schema_says(case: Case) -> None:
-    facts = facts_of(case)
-    said = diagnose.as_json(diagnose.diagnose(facts), facts, 0.1)
-    jsonschema.Draft202012Validator(SCHEMA).validate(json.loads(json.dumps(said)))
+def test_json_is_as_its_schema_says(case: Case, valid_rows: set[str]) -> None:
+    facts, verdict = judged(case)
+    said = json.loads(json.dumps(diagnose.as_json(verdict, facts, 0.1)))
+    said["checks"] = [row for row in said["checks"] if repr(row) not in valid_rows]
+    jsonschema.Draft202012Validator(SCHEMA).validate(said)
+    valid_rows.update(map(repr, said["checks"]))
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
@@ -295,7 +314,7 @@ def test_json_is_as_its_schema_says(case: Case) -> None:
 def test_text_fits_a_terminal(case: Case, is_all: bool) -> None:
     """But for commands, which are to be copied whole, and names that cannot be folded."""
     plain = diagnose.Paint(is_on=False)
-    verdict = diagnose.diagnose(facts_of(case))
+    _, verdict = judged(case)
     said = diagnose.text(verdict, 80, 0.1, is_all=is_all, paint=plain).splitlines()
     wide = [line for line in said if len(line) > 80 and " fix:" not in line]
     assert [line for line in wide if max(map(len, line.split())) < 40] == []
@@ -305,7 +324,8 @@ def test_text_fits_a_terminal(case: Case, is_all: bool) -> None:
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 def test_commands_lose_no_data_and_sentences_are_short(case: Case) -> None:
-    for result in diagnose.diagnose(facts_of(case)).results:
+    _, verdict = judged(case)
+    for result in verdict.results:
         if result.finding is not None:
             assert len(result.finding.cause) <= 160, result.finding.cause
             assert not result.finding.cause.endswith(".")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator
 from typing import Any
 
@@ -38,11 +37,12 @@ def test_no_check_crashes(role: str, word: str) -> None:
     places = list(texts_in(present))
     assert len(places) > 10
     for place in places:
-        garbled = copy.deepcopy(present)
-        holder: Any = garbled
+        holder: Any = present
         for key in place[:-1]:
             holder = holder[key]
+        original = holder[place[-1]]
         holder[place[-1]] = word
-        verdict = diagnose.diagnose(Facts(facts.sources | garbled, facts.unknown))
+        verdict = diagnose.diagnose(Facts(facts.sources, facts.unknown))
+        holder[place[-1]] = original
         crashes = [result for result in verdict.results if result.status == "crash"]
         assert not crashes, (place, crashes[0].finding)

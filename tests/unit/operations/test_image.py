@@ -64,9 +64,10 @@ def left(machine: Machine) -> list[str]:
 
 
 def test_killed_after_every_change_a_second_seal_finishes() -> None:
+    original = member()
     after, died = 0, True
     while died:
-        machine = member()
+        machine = original.world.copy().machines[original.name]
         kept = {
             path: machine.files.texts[path]
             for path in (paths.DAEMON_JSON, paths.ENGINE_RECORD, Path("/etc/ssh/sshd_config"))

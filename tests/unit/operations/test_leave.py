@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 from collections.abc import Callable
 from dataclasses import replace
@@ -360,7 +359,7 @@ def _busy_cluster(workers: int) -> World:
 
 def busy_cluster(workers: int = 1) -> World:
     """A cluster that is ready; everybody has tasks of a service."""
-    return copy.deepcopy(_busy_cluster(workers), {id(PKI): PKI})
+    return _busy_cluster(workers).copy()
 
 
 def answer(world: World, leaver: Machine) -> None:
@@ -627,7 +626,7 @@ def _made_classic() -> World:
 def test_a_node_of_a_classic_swarm_leaves_killed_anywhere(name: str) -> None:
     after, died = 0, True
     while died:
-        world = copy.deepcopy(_made_classic(), {id(PKI): PKI})
+        world = _made_classic().copy()
         node = world.machines[name]
         try:
             rounds(partial(depart, node, killer(after)))

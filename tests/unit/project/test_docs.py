@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import ast
 import contextlib
+import functools
 import io
 import itertools
 import re
@@ -30,15 +32,20 @@ MARKDOWN = MarkdownIt().enable("table")
 BASE = {"cluster": "demo", "servers": 3, "address": "eth1", "join": ["10.10.0.11"]}
 
 
+@functools.cache
+def blocks(text: str) -> list[Token]:
+    return MARKDOWN.parse(text)
+
+
 def tokens(text: str) -> Iterator[Token]:
-    for token in MARKDOWN.parse(text):
+    for token in blocks(text):
         yield token
         yield from token.children or ()
 
 
 def anchors(text: str) -> set[str]:
     """What GitHub and Sphinx call a page's headings."""
-    found = itertools.pairwise(MARKDOWN.parse(text))
+    found = itertools.pairwise(blocks(text))
     titles = [after.content for before, after in found if before.type == "heading_open"]
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
@@ -88,13 +95,18 @@ def test_commands_are_found() -> None:
     assert len(verbs) >= 15, verbs
 
 
+@pytest.fixture(scope="module")
+def parser() -> argparse.ArgumentParser:
+    return cli.make_parser()
+
+
 @pytest.mark.parametrize(("page", "call"), sorted(set(shell_commands())))
-def test_every_command_is_one(page: str, call: str) -> None:
+def test_every_command_is_one(page: str, call: str, parser: argparse.ArgumentParser) -> None:
     said = io.StringIO()
     code: object = 0
     with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
         try:
-            cli.make_parser().parse_args(shlex.split(call.replace("VERB", "status"), comments=True))
+            parser.parse_args(shlex.split(call.replace("VERB", "status"), comments=True))
         except SystemExit as ended:  # also of --help
             code = ended.code
     # Text may name a verb without all that it needs.

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import threading
@@ -54,6 +55,9 @@ _UNKNOWN_TOKEN_CACHE_S = 30
 def _is_uuid(value: str | Secret) -> bool:
     text = value.reveal() if isinstance(value, Secret) else value
     return bool(re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text))
+
+
+_parse_once = functools.cache(json.loads)  # for files that are read at every request
 
 
 class FakeConsul:
@@ -134,7 +138,7 @@ class FakeConsul:
     @property
     def loaded_tokens(self) -> Mapping[str, str]:
         """The tokens in the agent's own configuration, by their names there."""
-        keys = json.loads(self.loaded_files.get(paths.CONSUL_KEYS, '{"acl": {"tokens": {}}}'))
+        keys = _parse_once(self.loaded_files.get(paths.CONSUL_KEYS, '{"acl": {"tokens": {}}}'))
         tokens: Mapping[str, str] = keys["acl"]["tokens"]
         return tokens
 
@@ -142,14 +146,15 @@ class FakeConsul:
 
     def token_in_file(self, name: str) -> str:
         """Return one of the tokens that the program has on this machine, and sends to Consul."""
-        return str(json.loads(self.machine.files.texts[paths.CONSUL_TOKENS])[name])
+        return str(_parse_once(self.machine.files.texts[paths.CONSUL_TOKENS])[name])
 
     def rules_of(self, token: str) -> Rules | None:
         """Return what a token allows: None for everything. Raise HostError if it is unknown.
 
         A worker's agent that has once found a token unknown repeats that from its cache.
         """
-        known = [entry for entry in self.world.tokens.values() if entry.secret == Secret(token)]
+        secret = Secret(token)
+        known = [entry for entry in self.world.tokens.values() if entry.secret == secret]
         now = self.machine.clock.now()
         is_cached = now - self.unknown_since.get(token, float("-inf")) < _UNKNOWN_TOKEN_CACHE_S
         if not known or is_cached:

@@ -15,7 +15,7 @@ from nodeagent.errors import HostError
 
 def _is_within(path: Path, directory: Path) -> bool:
     """Whether the path is the directory itself or something below it."""
-    return path == directory or directory in path.parents
+    return f"{path}/".startswith(f"{directory}/".replace("//", "/"))
 
 
 class FakeFiles:
@@ -44,15 +44,13 @@ class FakeFiles:
         return itertools.chain(self.directories, self.texts, self.links)
 
     def _is_directory(self, path: Path) -> bool:
-        if path in self.texts:
-            return False
-        if path in self.directories:
-            return True
-        paths = tuple(self._all_paths())
+        paths = (*self.directories, *self.texts, *self.links)
         if paths != self._indexed_paths:  # tests change the dictionaries themselves
             self._indexed_paths = paths
             self._index = "\0".join(["", *map(str, paths)])
-        return f"\0{path}/" in self._index
+        if f"\0{path}" not in self._index or path in self.texts:
+            return False
+        return path in self.directories or f"\0{path}/" in self._index
 
     def _refuse_directory(self, operation: str, path: Path) -> None:
         """Raise HostError if the path is a directory."""
@@ -61,8 +59,10 @@ class FakeFiles:
 
     def read(self, path: Path) -> str | None:
         path = self._follow_links(path)
-        self._refuse_directory("read", path)
-        return self.texts.get(path)
+        text = self.texts.get(path)
+        if text is None:
+            self._refuse_directory("read", path)
+        return text
 
     def write(self, path: Path, text: str, mode: int | None) -> None:
         path = self._follow_links(path)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 from nodeagent.spec.spec import Spec, parse
 
 #: A node.yaml for the only server of a cluster without keys and certificates.
@@ -29,4 +31,9 @@ def make_spec(role: str = "server", **changes: object) -> Spec:
         **changes,
     }
     text = "".join(f"{key}: {value}\n" for key, value in keys.items())
+    return _parse_once(text)
+
+
+@functools.cache
+def _parse_once(text: str) -> Spec:
     return parse(text, "test", Spec)

@@ -57,7 +57,12 @@ class World:
 
     def copy(self) -> World:
         """Return an independent world in the present state of this one."""
-        return copy.deepcopy(self, {id(PKI): PKI})
+        shared: list[object] = [PKI]  # what never changes needs no copy
+        for machine in self.machines.values():
+            shared += [machine.given_spec, *machine.files.texts, *machine.files.modes]
+            shared += machine.systemd.units.values()
+        shared += [*self.kv.values(), *self.policies.values(), *self.tokens.values()]
+        return copy.deepcopy(self, {id(value): value for value in shared})
 
     # Machines.
 
@@ -169,11 +174,11 @@ class World:
 
     def _create_master_token(self, leader: Machine) -> None:
         """Create the management token that the leader's configuration has, unless it exists."""
-        secret = leader.consul.loaded_tokens.get("master", "")
-        if not secret or any(token.secret == Secret(secret) for token in self.tokens.values()):
+        secret = Secret(leader.consul.loaded_tokens.get("master", ""))
+        if not secret.reveal() or any(token.secret == secret for token in self.tokens.values()):
             return
         accessor = str(uuid.uuid5(uuid.NAMESPACE_OID, str(next(self.ids))))
-        self.tokens[accessor] = Token(accessor, (MANAGEMENT,), MASTER[0], Secret(secret))
+        self.tokens[accessor] = Token(accessor, (MANAGEMENT,), MASTER[0], secret)
 
     def open_session(self, node: str) -> str:
         """Return the id of a new session."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import json
 import random
@@ -648,12 +649,15 @@ ONLY_OURS = [
 ]
 
 
-def schema_takes(text: str) -> bool:
+@functools.cache
+def schema_validator() -> Any:
     jsonschema: Any = importlib.import_module("jsonschema")
     jsonschema.Draft202012Validator.check_schema(schema.json_schema())
-    return bool(
-        jsonschema.Draft202012Validator(schema.json_schema()).is_valid(yaml.safe_load(text))
-    )
+    return jsonschema.Draft202012Validator(schema.json_schema())
+
+
+def schema_takes(text: str) -> bool:
+    return bool(schema_validator().is_valid(yaml.safe_load(text)))
 
 
 def parser_takes(text: str) -> bool:

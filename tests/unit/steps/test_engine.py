@@ -26,6 +26,7 @@ from nodeagent.steps.engine_state import EngineState
 from nodeagent.steps.mode import Mode
 from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed
+from tests.unit.clusters.native import rounds_until_idle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, World, make_spec
 
@@ -484,6 +485,10 @@ def alone(file: object | None) -> Machine:
     return machine
 
 
+def copy_of(machine: Machine) -> Machine:
+    return machine.world.copy().machines[machine.name]
+
+
 def cycle(machine: Machine, section: Section, apply: Apply = make) -> Cycle:
     return run_cycle(one_server(section), machine.host, STEPS, lambda _: None, apply)
 
@@ -494,6 +499,12 @@ def until_ready(machine: Machine, section: Section = DEFAULTS) -> None:
         if last.is_ready:
             return
     raise AssertionError(last.sentence)
+
+
+def until_idle(machine: Machine, section: Section) -> Cycle:
+    """Run rounds until they change nothing any more, eight at most; return the last one."""
+    *_, last = rounds_until_idle(machine.world, 8, lambda _: cycle(machine, section))
+    return last
 
 
 def killed_after(machine: Machine, changes: int, section: Section = DEFAULTS) -> bool:
@@ -612,10 +623,11 @@ TO_TWENTY: Section = {"engine": "{log: {max_size: 20m}}"}
     ],
 )
 def test_killed_after_every_change_of_a_second_spec(third: Section, size: str) -> None:
+    ready = alone({"log-opts": {"labels": "team"}})
+    until_ready(ready)
     changes = 0
     while True:
-        machine = alone({"log-opts": {"labels": "team"}})
-        until_ready(machine)
+        machine = copy_of(ready)
         died = killed_after(machine, changes, TO_TWENTY)
         until_ready(machine, third)
         assert file_of(machine)["log-opts"] == {**OPTS, "labels": "team", "max-size": size}, changes
@@ -720,16 +732,16 @@ def test_they_are_tried_again_when_something_is_new(news: str) -> None:
 
 @pytest.mark.parametrize("death", ["agent", "power"])
 def test_killed_after_every_change_on_the_way_back(death: str) -> None:
+    ready = dying()
     changes = 0
     while True:
-        machine = dying()
+        machine = copy_of(ready)
         before = machine.files.texts[paths.DAEMON_JSON]
         died = killed_after(machine, changes, BULKY)
         if died and death == "power":
             machine.lose_power()
             machine.boot()
-        for _ in range(8):
-            last = cycle(machine, BULKY)
+        last = until_idle(machine, BULKY)
         assert last.is_blocked, (changes, last.sentence)
         assert machine.files.texts[paths.DAEMON_JSON] == before, (changes, last.sentence)
         assert machine.engine_is_up, changes
@@ -754,17 +766,17 @@ def test_options_are_not_blamed_when_the_engine_does_not_run_with_the_old_ones_e
     words: str,
 ) -> None:
     """Also not after a reboot at any moment."""
+    ready = alone(OWNERS)
+    until_ready(ready)
     changes, died = 0, True
     while died:
-        machine = alone(OWNERS)
-        until_ready(machine)
+        machine = copy_of(ready)
         machine.systemd.failing_units[paths.ENGINE_UNIT] = (words,)
         died = killed_after(machine, changes, BULKY)
         if died:
             machine.lose_power()
             machine.boot()
-        for _ in range(8):
-            last = cycle(machine, BULKY)
+        last = until_idle(machine, BULKY)
         assert last.is_blocked, changes
         assert f"docker.service fails to start: {words}" in last.sentence, changes
         machine.systemd.failing_units.clear()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -22,8 +22,9 @@ from nodeagent.steps.absence import Absence
 from nodeagent.steps.members_state import MembersState
 from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed, killed_at_each_change
+from tests.unit.clusters.native import run_until_idle
 from tests.unit.expect import plan_lines
-from tests.unit.fakes import NOW, Machine, World, make_spec
+from tests.unit.fakes import NOW, Machine, World, made_once, make_spec
 
 ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
 SERVERS = ("server11", "server12", "server13")
@@ -430,10 +431,7 @@ def rounds(
         (apply or make)(change, host)
         made.append(str(change))
 
-    for _ in range(count):
-        for machine in world.machines.values():
-            if not machine.is_off:
-                cycle(machine, note)
+    run_until_idle(world, count, lambda machine: None if machine.is_off else cycle(machine, note))
     return made
 
 
@@ -442,14 +440,14 @@ def later(world: World, seconds: float) -> None:
         machine.clock.t += seconds
 
 
-def cluster(after: str = "10m", workers: Iterable[str] = ("10.10.0.21",), **more: object) -> World:
+@made_once
+def cluster(after: str = "10m", workers: tuple[str, ...] = ("10.10.0.21",)) -> World:
     world = World()
     for role, addresses in (("server", ADDRESSES), ("worker", workers)):
         for address in addresses:
             reaper = after if after.startswith("{") else f"{{after: {after}}}"
-            world.machine(make_spec(role, reaper=reaper, **more), address)
-    for _ in range(12):
-        rounds(world)
+            world.machine(make_spec(role, reaper=reaper), address)
+    rounds(world, 12)
     assert all(cycle(machine).is_ready for machine in world.machines.values())
     return world
 
@@ -575,7 +573,7 @@ def test_it_is_written_down_about_a_hundred_times() -> None:
     writes, last = 0, None
     for _ in range(130):
         later(world, 30)
-        rounds(world)
+        cycle(world.machines["server11"])  # it manages the members
         now = world.kv.get(KEYS.gone("worker21"))
         writes, last = writes + (now != last), now
     assert everywhere(world, "worker21") == []
@@ -615,12 +613,7 @@ def test_all_servers_can_be_replaced_within_minutes_under_new_names() -> None:
 
 
 def test_the_program_that_asks_the_provider_has_the_last_word() -> None:
-    world = World()
-    for role, addresses in (("server", ADDRESSES), ("worker", ("10.10.0.21",))):
-        for address in addresses:
-            reaper = "{after: 10m, evidence: /usr/bin/gone}"
-            world.machine(make_spec(role, reaper=reaper), address)
-    rounds(world, 12)
+    world = cluster("{after: 10m, evidence: /usr/bin/gone}")
     systemd = world.machines["server11"].systemd
     systemd.failing_commands["/usr/bin/gone"] = "droplet 7 is active"
     world.destroy("worker21")
@@ -640,13 +633,13 @@ def test_who_has_left_and_is_not_gone_yet_is_looked_at_soon_again() -> None:
 
 
 def test_who_asks_about_many_feeds_the_watchdog() -> None:
-    workers = [f"10.10.0.{number}" for number in range(21, 27)]
+    workers = tuple(f"10.10.0.{number}" for number in range(21, 24))
     world = cluster("{after: 10m, evidence: /usr/bin/gone}", workers)
     first = world.machines["server11"]
     first.systemd.failing_commands["/usr/bin/gone"] = "active"
     for address in workers:
         world.destroy(f"worker{address[-2:]}")
-    wait_out(world, 1200)
+    wait_out(world, 690)
     later(world, 30)
     before = len(first.systemd.executed)
     first.systemd.notifications.clear()

@@ -19,7 +19,7 @@ from nodeagent.steps.restart import RestartState
 from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
-from tests.unit.clusters.native import cluster, converge
+from tests.unit.clusters.native import cluster, converge, cycle, ready_cluster, run_until_idle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import Machine, World, make_spec
 
@@ -201,17 +201,14 @@ def test_an_option_changed_everywhere_restarts_one_engine_at_a_time() -> None:
 
 @pytest.mark.parametrize("after", range(1, 9))
 def test_a_holder_killed_in_the_middle_holds_up_nobody_for_good(after: int) -> None:
-    world = cluster(workers=1)
-    converge(world)
+    world = ready_cluster()
     nodes = changed(world)
     victim, *survivors = nodes
     with contextlib.suppress(Killed):
         for _ in range(4):
             run_cycle(victim.spec, victim.host, STEPS, lambda _: None, killer(after))
     world.end_sessions_of(victim.name)  # what Consul does for an agent that stays away
-    for _ in range(12):
-        for machine in survivors:
-            run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
+    run_until_idle(world, run=lambda machine: None if machine is victim else cycle(machine))
     done = [node.name for node in survivors if "20m" in (node.engine.runs_with or "")]
     if victim.engine_is_up:
         assert done == [node.name for node in survivors]

@@ -26,7 +26,7 @@ from nodeagent.steps.updates.step import GUARDS, STEP, UpdatesState
 from nodeagent.steps.updates.turns import LATE_S
 from tests.unit.agent.test_status import assert_fits
 from tests.unit.branches import Killed, killer
-from tests.unit.clusters.native import cluster, converge, cycle
+from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import Machine, World, made_once, make_spec
 
@@ -115,11 +115,11 @@ def drained(world: World) -> set[str]:
 
 def rounds(world: World, most: int = MOST_ROUNDS) -> Iterator[Cycle]:
     """Run rounds of all nodes, and yield each; never is more than one node away."""
-    for _ in range(most):
+    for result in rounds_until_idle(world, most):
+        yield result
         for machine in world.machines.values():
-            yield cycle(machine)
             reboot_if_asked(machine)
-            assert len(drained(world)) <= 1
+        assert len(drained(world)) <= 1
 
 
 def ask(machine: Machine) -> None:
@@ -585,9 +585,7 @@ def test_what_an_owner_has_drained_stays_so() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     drained(world).add("worker21")
-    for _ in range(MOST_ROUNDS):
-        for machine in world.machines.values():
-            cycle(machine)
+    run_until_idle(world, MOST_ROUNDS)
     assert not [machine for machine in world.machines.values() if machine.updater.available]
     assert drained(world) == {"worker21"}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Case:
     """A healthy node's facts with some `changes`, by source: a value, or a function of the healthy
     one; GONE takes the source away. `check` is the first finding and `words` are in its cause.
