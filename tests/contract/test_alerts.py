@@ -14,7 +14,7 @@ from nodeagent.agent import metrics
 from tests.unit.agent.test_metrics import PROMTOOL
 from tests.unit.agent.test_status import ABOUT, STORIES, status_after
 
-EXAMPLE = Path(__file__).parents[3] / "examples/production"
+EXAMPLE = Path(__file__).parents[2] / "examples/production"
 NODE = 'job="node",instance="server1"'
 DAY_S = 86400
 FOLLOWS_CLOCK = "0+60x200"  # in promtool's notation; its clock begins at 0

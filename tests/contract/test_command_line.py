@@ -1,0 +1,282 @@
+"""The program as a real process: its streams, its exit codes, and what it imports."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodeagent.errors import Exit
+from nodeagent.machine.adapters.files import LocalFiles
+from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.spec import secrets
+from tests.unit.commands.test_cli import SECURED
+from tests.unit.expect import GOLDEN
+from tests.unit.fakes import SPEC
+
+HEAVY = ("docker", "requests", "dns", "psutil", "cryptography", "nacl")
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> Path:
+    """The file node.yaml of a cluster's only server."""
+    path = tmp_path / "node.yaml"
+    path.write_text(SPEC)
+    return path
+
+
+@pytest.fixture
+def keys(tmp_path: Path) -> Path:
+    path = tmp_path / "secrets.json"
+    LocalFiles().write(path, secrets.dump(secrets.new(LocalPki(), time.time())).reveal(), 0o600)
+    return path
+
+
+def command(*argv: str, **options: Any) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, *argv], capture_output=True, text=True, check=False, **options
+    )
+
+
+@pytest.mark.parametrize(
+    ("argv", "says"),
+    [
+        pytest.param(["validate", "--cluster", "-"], "standard input: valid", id="validate"),
+        pytest.param(
+            ["user-data", "--role", "server", "--secrets", "{keys}", "-"], "role: server", id="spec"
+        ),
+        pytest.param(
+            ["user-data", "--role", "server", "--secrets", "-", "{spec}"], "cluster_key", id="keys"
+        ),
+        pytest.param(["diagnose", "--facts", "-"], "OK ", id="facts"),
+    ],
+)
+def test_a_dash_is_standard_input(argv: list[str], says: str, spec: Path, keys: Path) -> None:
+    spec.write_text(SECURED)
+    source = spec
+    if "--facts" in argv:
+        source = GOLDEN / "facts.server.json"
+    if says == "cluster_key":
+        source = keys
+    words = [word.format(keys=keys, spec=spec) for word in argv]
+    result = command("-m", "nodeagent", *words, input=source.read_text())
+    assert (result.returncode, result.stderr) == (0, "")
+    assert says in result.stdout
+
+
+def test_secrets_from_a_shells_pipe(spec: Path, keys: Path) -> None:
+    """`--secrets <(pass show cluster)`: the shell gives /dev/fd/63 for it."""
+    spec.write_text(SECURED)
+    reader, writer = os.pipe()
+    os.write(writer, keys.read_bytes())
+    os.close(writer)
+    words = ("user-data", "--role", "server", "--secrets", f"/dev/fd/{reader}", str(spec))
+    result = command("-m", "nodeagent", *words, pass_fds=(reader,))
+    os.close(reader)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "cluster_key" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("mode", "cluster", "warns"),
+    [
+        pytest.param(0o600, SECURED, False, id="for-its-owner"),
+        pytest.param(0o640, SECURED, True, id="for-its-group-too"),
+        pytest.param(0o644, SECURED, True, id="for-everybody"),
+        pytest.param(0o644, f"{SECURED}security: off\n", False, id="without-keys-in-it"),
+    ],
+)
+def test_keys_in_a_file_that_others_can_read_are_no_secret(
+    mode: int, cluster: str, warns: bool, spec: Path, keys: Path
+) -> None:
+    spec.write_text(cluster)
+    out = keys.with_name("server.yaml")
+    out.touch()
+    out.chmod(mode)
+    words = ["user-data", "--role", "server", str(spec)]
+    if "security" not in cluster:
+        words += ["--secrets", str(keys)]
+    with out.open("w") as file:
+        done = subprocess.run(
+            [sys.executable, "-m", "nodeagent", *words],
+            stdout=file,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+    assert done.returncode == Exit.OK
+    assert out.read_text().startswith("#cloud-config")
+    warning = f"the output holds keys, and others can read that file (mode {mode:o}): chmod "
+    assert done.stderr.startswith(warning) == warns
+    assert done.stderr.count("\n") == warns
+
+
+def test_status_imports_nothing_heavy() -> None:
+    """It has to answer at once, on machines that have little."""
+    script = (
+        "import sys; from nodeagent.cli import main; main(['status']); main(['status', '--json'])\n"
+        f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
+    )
+    assert command("-c", script).stderr.splitlines()[-1] == "[]"
+
+
+OURS = "[name for name in sys.modules if name.startswith('nodeagent')]"
+
+
+def test_status_imports_a_quarter_of_the_program() -> None:
+    """Its modules take most of the time that the shortest commands take."""
+    script = f"import sys; from nodeagent.cli import main; main(['status']); print({OURS})"
+    own_modules = command("-c", script).stdout.splitlines()[-1]
+    for name in ("spec", "machine.protocols", "machine.model", "converge", "steps"):
+        assert f"'nodeagent.{name}'" not in own_modules
+    script = (
+        f"import sys; import nodeagent.machine.adapters.node, nodeagent.steps.story; print({OURS})"
+    )
+    everything = command("-c", script).stdout.splitlines()[-1]
+    assert "'nodeagent.steps'" in everything
+    assert 4 * own_modules.count("nodeagent") < everything.count("nodeagent")
+
+
+def test_a_list_of_the_verbs_loads_none_of_them() -> None:
+    script = (
+        "import sys; from nodeagent import cli; from nodeagent.commands.verbs import VERBS\n"
+        "parser = cli.make_parser(['--help'])\n"
+        "verbs = {f'nodeagent.commands.{verb.module}' for verb in VERBS.values()}\n"
+        "print('schema' in parser.format_help(), sorted(verbs.intersection(sys.modules)))"
+    )
+    assert command("-c", script).stdout.splitlines()[-1] == "True []"
+
+
+def test_where_the_agent_tells_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
+    script = (
+        "import sys; from pathlib import Path; from nodeagent import paths\n"
+        "from nodeagent.commands import node; from nodeagent.machine.adapters import steps_socket\n"
+        f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
+        "steps_socket.serve(paths.STEPS_SOCKET, lambda tell: tell({'name': 'dns'}))\n"
+        "node.ask_steps(rows.append)\n"
+        f"print(rows, [name for name in {HEAVY!r} if name in sys.modules])"
+    )
+    assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"
+
+
+def after_run(spec: Path, expression: str) -> str:
+    """Exit code and value, in a new process whose `run` ends before its first round."""
+    script = (
+        "import sys; from pathlib import Path; from nodeagent import cli, paths\n"
+        "from nodeagent.commands import run\n"
+        "run.need_root = lambda _: None; paths.ALIVE = Path('/dev/null/alive')\n"
+        f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
+        "from nodeagent.machine.adapters import ahead\n"
+        f"print(int(code), {expression})"
+    )
+    return command("-c", script).stdout.splitlines()[-1]
+
+
+HAS_STEPS = "'nodeagent.steps.story' in sys.modules"
+
+
+HAS_KEYS = "ahead.WITH_KEYS.running is not None"
+
+
+def test_run_loads_what_diagnoses_only_when_in_trouble(spec: Path) -> None:
+    said = after_run(spec, f"{HAS_STEPS}, 'nodeagent.diagnose' in sys.modules")
+    assert said == f"{int(Exit.WAITING)} True False"
+
+
+def test_run_has_the_process_with_keys_begin_before_it_needs_it(spec: Path) -> None:
+    assert after_run(spec, HAS_KEYS) == f"{int(Exit.WAITING)} True"
+
+
+def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
+    """So it runs at each first boot of an image, and takes the processor from cloud-init."""
+    said = after_run(Path("/none"), f"{HAS_STEPS}, {HAS_KEYS}")
+    assert said == f"{int(Exit.BAD_SPEC)} False False"
+
+
+@pytest.mark.parametrize("module", ["operations.install", "agent.before_daemons"])
+def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
+    script = f"import sys, nodeagent.{module}; print('nodeagent.steps.swarm' in sys.modules)"
+    assert command("-c", script).stdout == "False\n"
+
+
+def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
+    script = (
+        "import sys; from nodeagent.machine.adapters import images\n"
+        "print({'docker', 'requests'} & set(sys.modules))"
+    )
+    assert command("-c", script).stdout == "set()\n"
+
+
+def test_the_test_of_imports_can_see_them() -> None:
+    script = (
+        "import sys; from nodeagent.machine.adapters import accounts, web\n"
+        f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
+    )
+    assert "'docker', 'requests'" in command("-c", script).stderr.splitlines()[-1]
+
+
+def test_a_reader_that_goes_away_is_no_error() -> None:
+    script = (
+        "import os, sys; from nodeagent.cli import main\n"
+        "reader, writer = os.pipe(); os.dup2(writer, 1); os.close(writer); os.close(reader)\n"
+        "code = main(['schema']); sys.exit(code)"
+    )
+    result = command("-c", script)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("words", ["schema", "validate {spec}", "diagnose --list", "status"])
+@pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
+def test_output_that_goes_nowhere_is_one_sentence(words: str, is_closed: bool, spec: Path) -> None:
+    with open("/dev/full", "w") as full:
+        result = subprocess.run(
+            [sys.executable, "-m", "nodeagent", *words.format(spec=spec).split()],
+            stdout=full,
+            stderr=subprocess.PIPE,
+            preexec_fn=(lambda: os.close(1)) if is_closed else None,
+            text=True,
+            check=False,
+        )
+    cause = "Bad file descriptor" if is_closed else "No space left on device"
+    assert result.stderr == f"nodeagent: could not write to standard output: {cause}\n"
+    assert result.returncode == Exit.WAITING
+
+
+def test_with_every_stream_closed_the_exit_code_is_right(spec: Path) -> None:
+    spec.write_text("")
+    words = [sys.executable, "-m", "nodeagent", "validate", str(spec)]
+    assert subprocess.run(words, preexec_fn=lambda: os.closerange(0, 3)).returncode == Exit.BAD_SPEC
+
+
+def test_what_is_written_for_machines_is_utf_8_in_every_locale(spec: Path) -> None:
+    """cloud-init cannot read Latin-1, and drops the whole of it."""
+    text = SPEC.replace("role: server\n", "") + 'engine: {options: {labels: ["site=Zürich"]}}\n'
+    spec.write_text(text, "utf-8")
+    result = subprocess.run(
+        [sys.executable, "-m", "nodeagent", "user-data", "--role", "server", str(spec)],
+        env={**os.environ, "PYTHONIOENCODING": "latin-1"},  # as LC_ALL=en_US has it
+        capture_output=True,
+        check=True,
+    )
+    assert "site=Zürich" in result.stdout.decode("utf-8")
+
+
+def test_python_dash_m(spec: Path) -> None:
+    result = command("-m", "nodeagent", "validate", str(spec))
+    assert (result.returncode, result.stdout) == (0, f"{spec}: valid\n")
+
+
+def test_a_bug_shows_its_traceback_and_is_1() -> None:
+    script = (
+        "from nodeagent import cli\n"
+        "from nodeagent.spec import schema\n"
+        "schema.json_schema = lambda: 1 / 0\n"
+        "raise SystemExit(cli.main(['schema']))"
+    )
+    result = command("-c", script)
+    assert result.returncode == Exit.BUG
+    assert "ZeroDivisionError" in result.stderr
