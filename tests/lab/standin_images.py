@@ -1,7 +1,8 @@
 """Stand-ins for the public images of examples/production, which no registry here has.
 
-Each has the real program from Debian 13's package, on busybox. As far as the example relies on
-them, paths, users and entry points are those of the Dockerfile that is named beside each.
+Each has the real program on busybox: from Debian 13's package, or from conda-forge where Debian's
+is years behind the image's. As far as the example relies on them, paths, users and entry points
+are those of the Dockerfile that is named beside each.
 """
 
 from __future__ import annotations
@@ -9,11 +10,11 @@ from __future__ import annotations
 import re
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from tests.lab import images
+from tests.lab import conda, images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import run
 
@@ -22,8 +23,9 @@ from tests.lab.host import run
 class StandIn:
     """What one image is made of. Its paths have no leading slash."""
 
-    packages: tuple[str, ...]  # with the libraries that the lab's machines lack
-    programs: Mapping[str, str]  # by the path in the image, that in the packages
+    packages: tuple[str, ...] = ()  # with the libraries that the lab's machines lack
+    # By the path in the image: that in the packages, or a function of conda.py.
+    programs: Mapping[str, str | Callable[[], Path]]
     config: Mapping[str, object]  # what a Dockerfile says: `Cmd`, `User`
     data: tuple[str, ...] = ()  # patterns of further files of the packages
     texts: Mapping[str, str] = field(default_factory=dict)  # further files, all executable
@@ -55,8 +57,7 @@ exec "$@"
 STAND_INS = {
     # caddyserver/caddy-docker, 2.11/alpine/Dockerfile
     "caddy": StandIn(
-        packages=("caddy",),
-        programs={"usr/bin/caddy": "usr/bin/caddy"},
+        programs={"usr/bin/caddy": conda.caddy},
         config={
             "Cmd": ["caddy", "run", "--config", "/etc/caddy/Caddyfile", "--adapter", "caddyfile"],
             "Env": ["PATH=/usr/bin:/bin", "XDG_CONFIG_HOME=/config", "XDG_DATA_HOME=/data"],
@@ -142,6 +143,10 @@ def archive(image: str, trusted: Path | None = None) -> Path:
     name = image.partition(":")[0]
     stand_in = STAND_INS[name]
     texts = dict(stand_in.texts)
+    programs = {
+        path: source().resolve() if callable(source) else Path(source)
+        for path, source in stand_in.programs.items()
+    }
     kind = f"standin-{Path(name).name}"
     if trusted is not None:
         texts["etc/ssl/certs/ca-certificates.crt"] = trusted.read_text("ascii")
@@ -155,7 +160,7 @@ def archive(image: str, trusted: Path | None = None) -> Path:
                 run(
                     "dpkg-deb", "--extract", _packages() / f"{package}.deb", unpacked, timeout_s=120
                 )
-            for path, source in _files(stand_in, unpacked).items():
+            for path, source in _files(stand_in, programs, unpacked).items():
                 (top / path).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(source, top / path)
             for path, text in texts.items():
@@ -167,7 +172,7 @@ def archive(image: str, trusted: Path | None = None) -> Path:
                 (top / path).chmod(0o1777)
             images.write_box_with(part, image, top, stand_in.config)
 
-    recipe = [image, asdict(stand_in), texts]
+    recipe = [image, {**asdict(stand_in), "programs": programs}, texts]
     return images.stored(kind, recipe, build, ".tar")
 
 
@@ -177,8 +182,11 @@ def _packages() -> Path:
     return images.repository(names, "trixie")
 
 
-def _files(stand_in: StandIn, unpacked: Path) -> dict[str, Path]:
-    """The files that an image takes from its unpacked packages and from the lab's machines."""
+def _files(stand_in: StandIn, programs: Mapping[str, Path], unpacked: Path) -> dict[str, Path]:
+    """The files of an image: its data, its `programs`, and their libraries.
+
+    A relative path of a program is one in the unpacked packages.
+    """
     files = {}
     for pattern in stand_in.data:
         for file in filter(Path.is_file, unpacked.glob(pattern)):
@@ -187,11 +195,13 @@ def _files(stand_in: StandIn, unpacked: Path) -> dict[str, Path]:
     [loader] = machine.glob("usr/lib/*-linux-gnu/ld-linux-*")
     libraries = loader.parent.relative_to(machine)
     search = ("--inhibit-cache", "--library-path", f"{unpacked / libraries}:{machine / libraries}")
-    for path, source in stand_in.programs.items():
-        files[path] = unpacked / source
-        if run(loader, "--verify", files[path], check=False).returncode != 0:
+    executables = {path: unpacked / source for path, source in programs.items()}
+    files.update(executables)
+    # Caddy needs the loader and no library, and then the loader does not list itself: `true` does.
+    for executable in (*executables.values(), machine / "usr/bin/true"):
+        if run(loader, "--verify", executable, check=False).returncode != 0:
             continue  # it is linked statically
-        listed = run(loader, *search, "--list", files[path])
+        listed = run(loader, *search, "--list", executable)
         # A library is asked for by its name, and the loader by its whole path.
         for wanted, found in re.findall(r"(\S+) => (\S+)", listed.stdout):
             files[str("/" / libraries / wanted).lstrip("/")] = Path(found)
