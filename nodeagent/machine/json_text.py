@@ -28,13 +28,7 @@ def parse(text: str | bytes, pairs: Pairs | None = None) -> Any:
     that no program writes: NaN, a number that is too long, too many levels, half a character.
     """
     try:
-        value = json.loads(
-            text,
-            object_pairs_hook=pairs,
-            parse_int=_integer,
-            parse_float=_fraction,
-            parse_constant=_refuse_constant,
-        )
+        value = _decode(text, pairs)
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
     if _brackets_in(text) > MOST_LEVELS and _is_too_deep(value):
@@ -107,6 +101,21 @@ def _fraction(digits: str) -> float:
 def _refuse_constant(name: str) -> Any:
     """Refuse NaN and Infinity, which Go's decoder does not take either."""
     raise ValueError(f"{name}, which is not JSON")
+
+
+_CHECKS: dict[str, Any] = {
+    "parse_int": _integer,
+    "parse_float": _fraction,
+    "parse_constant": _refuse_constant,
+}
+_DECODER = json.JSONDecoder(**_CHECKS)  # making one takes as long as reading a short text
+
+
+def _decode(text: str | bytes, pairs: Pairs | None) -> Any:
+    """Return what `json.loads` does with our checks; only it knows bytes and byte order marks."""
+    if isinstance(text, str) and pairs is None and not text.startswith("\ufeff"):
+        return _DECODER.decode(text)
+    return json.loads(text, object_pairs_hook=pairs, **_CHECKS)
 
 
 def _refuse_half_characters(value: Any) -> None:
