@@ -15,6 +15,11 @@ from nodeagent.machine.protocols import Host
 from tests.unit.fakes import SPEC, Machine, World, make_spec
 
 
+def pytest_configure() -> None:
+    """Collect garbage less often: by default, that takes a fifth of the time to load the tests."""
+    gc.set_threshold(50_000)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _freeze_collected_tests() -> None:
     """Keep the garbage collector off what pytest has loaded, which lives to the end anyway.

@@ -133,8 +133,11 @@ def test_what_is_made_from_the_program_is_current(name: str) -> None:
 
 def printed_calls() -> Iterator[tuple[str, str, tuple[str, ...]]]:
     """The page, the words and what is replaced, of each `printed` whose words are written out."""
-    for path in sorted((PROJECT / "tests/lab").glob("*.py")):
-        tree = ast.parse(path.read_text("utf-8"))
+    for path in sorted((PROJECT / "tests/lab").rglob("*.py")):
+        text = path.read_text("utf-8")
+        if "printed(" not in text:
+            continue
+        tree = ast.parse(text)
         constants = {
             ast.unparse(node.targets[0]): node.value
             for node in tree.body
