@@ -23,6 +23,7 @@ from tests.unit.clusters.native import (
     run_until_idle,
 )
 from tests.unit.fakes import Machine, World, make_spec
+from tests.unit.variants import full
 
 
 def test_a_fresh_cluster_becomes_one_swarm() -> None:
@@ -101,10 +102,8 @@ def test_a_second_apply_is_an_empty_plan() -> None:
     assert before == {name: machine.files.texts for name, machine in world.machines.items()}
 
 
-@pytest.mark.parametrize(
-    "name", ["server11", pytest.param("server12", marks=pytest.mark.full), "worker21"]
-)
-@pytest.mark.parametrize("death", ["agent", pytest.param("power", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", ["server11", full("server12"), full("worker21")])
+@pytest.mark.parametrize("death", ["agent", full("power")])
 def test_killed_after_every_change_the_next_run_goes_on(name: str, death: str) -> None:
     def story(apply: Apply) -> None:
         world = cluster()
@@ -202,7 +201,7 @@ def test_a_session_that_ends_between_look_and_init_leaves_one_swarm() -> None:
     assert_one_swarm(world)
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("count", [1, full(2), full(3), full(4), 5])
 def test_each_subset_of_five_loses_power_and_comes_back(count: int) -> None:
     world = ready_cluster(workers=2)
     swarm = next(iter(world.swarms))

@@ -34,6 +34,7 @@ from tests.unit.clusters.garbling import (
 from tests.unit.clusters.native import cluster, converge, cycle
 from tests.unit.fakes import FakeConsul, FakeEngine, Machine, World, made_once, make_spec
 from tests.unit.simulation.consul_access import Rules
+from tests.unit.variants import full
 
 WORKER = "worker21"  # whose root is somebody else
 ROUNDS = 2  # in the last one, nothing may be left to do or to say
@@ -58,6 +59,7 @@ CLUSTERS: Mapping[str, Callable[[], World]] = {
     "native": native_cluster,
     "classic": ready_classic_cluster,
 }
+CLUSTER_NAMES = ("native", full("classic"))
 
 
 def others(world: World) -> list[Machine]:
@@ -129,7 +131,7 @@ def assert_unharmed(before: Scene, world: World, caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.parametrize("text", [pytest.param(text, id=name) for name, text in TEXTS.items()])
-@pytest.mark.parametrize("name", CLUSTERS)
+@pytest.mark.parametrize("name", CLUSTER_NAMES)
 def test_no_text_in_its_keys_harms_others(
     name: str, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -159,7 +161,7 @@ def test_no_wrong_field_in_its_records_harms_others(
         assert_unharmed(before, world, caplog)
 
 
-@pytest.mark.parametrize("name", CLUSTERS)
+@pytest.mark.parametrize("name", CLUSTER_NAMES)
 def test_a_thousand_keys_harm_nobody(name: str, caplog: pytest.LogCaptureFixture) -> None:
     """Each holds a record that would be right under another key, or a request without an answer."""
     before = scene(name)
@@ -189,7 +191,7 @@ def members_with(found: Callable[[FakeConsul], tuple[Member, ...]], garbled: Jso
 
 
 @pytest.mark.parametrize("word", [pytest.param(word, id=name) for name, word in WORDS.items()])
-@pytest.mark.parametrize("name", CLUSTERS)
+@pytest.mark.parametrize("name", CLUSTER_NAMES)
 def test_no_words_in_gossip_harm_others(
     name: str, word: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,7 +207,7 @@ def test_no_words_in_gossip_harm_others(
 
 
 @pytest.mark.parametrize("word", [pytest.param(word, id=name) for name, word in WORDS.items()])
-@pytest.mark.parametrize("name", CLUSTERS)
+@pytest.mark.parametrize("name", CLUSTER_NAMES)
 def test_no_service_in_the_catalogue_harms_others(
     name: str, word: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

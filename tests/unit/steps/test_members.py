@@ -25,6 +25,7 @@ from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.native import run_until_idle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, World, made_once, make_spec
+from tests.unit.variants import full
 
 ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
 SERVERS = ("server11", "server12", "server13")
@@ -656,7 +657,7 @@ def test_somebody_acts_while_no_server_is_ready() -> None:
     assert {state.acting for state in states if state} == {"server11"}
 
 
-@pytest.mark.parametrize("victim", ["worker21", "server13"])
+@pytest.mark.parametrize("victim", [full("worker21"), "server13"])
 def test_the_reaper_killed_after_every_change_is_taken_over(victim: str) -> None:
     def story(apply: Apply) -> None:
         world = cluster("30s")
