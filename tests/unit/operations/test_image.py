@@ -22,7 +22,6 @@ from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster
 from tests.unit.clusters.native import assert_one_swarm, cluster, converge
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, SWARM_STATE, Machine, World, make_spec
-from tests.unit.operations.test_userdata import locked_apt
 
 PROVISION = Path(__file__).parents[3] / "packer/provision.sh"
 Out = pytest.CaptureFixture[str]
@@ -166,6 +165,19 @@ def test_the_image_of_a_classic_swarm_is_baked_in() -> None:
     image.bake(make_spec(), machine.host)
     assert machine.system_engine.has_image(make_spec().swarm.image)
     assert machine.files.read(paths.SWARM_MODE) is None, "what it becomes is the cluster's to say"
+
+
+def locked_apt(directory: Path) -> Path:
+    """Put an apt-get there whose lists are locked at first, and a sleep that takes no time."""
+    directory.mkdir()
+    log = directory / "told"
+    for name, text in {
+        "apt-get": f'echo "$@" >> {log}; [ "$(grep -c update {log})" -gt 1 ]',
+        **dict.fromkeys(("sleep", "dpkg", "systemctl"), "exit 0"),
+    }.items():
+        (directory / name).write_text(f"#!/bin/sh\n{text}\n")
+        (directory / name).chmod(0o755)
+    return log
 
 
 def test_python_is_installed_once_apt_is_free_on_a_machine_without_cloud_init(
