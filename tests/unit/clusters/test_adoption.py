@@ -19,6 +19,7 @@ from nodeagent.steps.drain.asking import Drainer
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import cluster, converge, converge_after_a_kill, cycle
 from tests.unit.fakes import Machine, World
+from tests.unit.variants import full
 
 
 def by_hand() -> World:
@@ -52,7 +53,7 @@ def owners(world: World) -> object:
     return machines, first.swarm_nodes(), first.swarm_tokens(), list(world.swarms)
 
 
-@pytest.mark.parametrize("name", ["server11", "worker21"])
+@pytest.mark.parametrize("name", [full("server11"), "worker21"])
 def test_whenever_an_agent_is_killed_the_swarm_stays_as_it_is(name: str) -> None:
     def story(apply: Apply) -> None:
         world = by_hand()

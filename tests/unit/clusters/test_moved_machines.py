@@ -19,6 +19,7 @@ from tests.unit.clusters.native import (
     ready_cluster,
 )
 from tests.unit.fakes import NODE_ID, SWARM_STATE, Machine, World
+from tests.unit.variants import full
 
 
 def move(machine: Machine, address: str, *, is_off: bool = True) -> None:
@@ -125,7 +126,7 @@ def killed_after_each(prepare: Callable[[], tuple[World, Machine]], death: str) 
     assert changes > 4, "the run has become so short that this test says nothing"
 
 
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("death", ["agent", full("power")])
 def test_a_moved_server_killed_after_every_change_goes_on(death: str) -> None:
     def prepare() -> tuple[World, Machine]:
         world = ready_cluster(workers=0)
@@ -135,7 +136,7 @@ def test_a_moved_server_killed_after_every_change_goes_on(death: str) -> None:
     killed_after_each(prepare, death)
 
 
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("death", [full("agent"), "power"])
 def test_a_clone_killed_after_every_change_goes_on(death: str) -> None:
     def prepare() -> tuple[World, Machine]:
         world = ready_cluster()

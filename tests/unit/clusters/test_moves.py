@@ -19,6 +19,7 @@ from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.room import marks
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.shop import START_FIRST, Shop, template
+from tests.unit.variants import full
 
 KEYS = Keys("nodeagent/demo/")
 ROLLS_BACK = {**START_FIRST, "FailureAction": "rollback"}
@@ -123,7 +124,12 @@ def test_a_second_drain_waits_for_the_tasks_of_the_first() -> None:
 
 @pytest.mark.parametrize(
     ("fault", "action"),
-    [("", "pause"), ("hanging", "pause"), ("failing", "pause"), ("failing", "rollback")],
+    [
+        full("", "pause"),
+        full("hanging", "pause"),
+        full("failing", "pause"),
+        ("failing", "rollback"),
+    ],
 )
 def test_whenever_the_server_is_killed_no_task_is_missing(fault: str, action: str) -> None:
     def story(apply: Apply) -> None:

@@ -18,6 +18,7 @@ from tests.unit.clusters.native import (
     ready_cluster,
 )
 from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, is_allowed
+from tests.unit.variants import full
 
 DB = {"tier": "db"}
 
@@ -107,7 +108,9 @@ def test_an_earlier_release_removes_the_old_entry(name: str) -> None:
     assert labels_and_is_drained(swarm, name) == (DB, True)
 
 
-@pytest.mark.parametrize(("name", "victim"), [("worker21", "server11"), ("server13", "server13")])
+@pytest.mark.parametrize(
+    ("name", "victim"), [("worker21", "server11"), full("server13", "server13")]
+)
 def test_labels_survive_a_kill_at_every_change(name: str, victim: str) -> None:
     def story(apply: Apply) -> None:
         world, swarm = ready_world_and_swarm()
@@ -172,7 +175,7 @@ def test_without_anybody_who_tells_it_waits_and_says_what_to_do() -> None:
     assert worker.engine.swarm_id == swarm.id
 
 
-@pytest.mark.parametrize("victim", ["server11", "worker21"])
+@pytest.mark.parametrize("victim", [full("server11"), "worker21"])
 def test_joining_again_survives_a_kill_at_every_change(victim: str) -> None:
     def story(apply: Apply) -> None:
         world, _ = ready_world_and_swarm()

@@ -11,6 +11,7 @@ from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.findings import Facts
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.test_diagnose import healthy
+from tests.unit.variants import full
 
 #: Facts that other nodes have a part in.
 SOURCES = ("consul.agent", "consul.led", "consul.dns", "swarm.nodes")
@@ -29,7 +30,7 @@ def texts_in(value: Any, place: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...
             yield from texts_in(inner, (*place, position))
 
 
-@pytest.mark.parametrize("role", ["server", "worker", "classic"])
+@pytest.mark.parametrize("role", ["server", full("worker"), full("classic")])
 @pytest.mark.parametrize("word", WORDS.values(), ids=WORDS)
 def test_no_check_crashes(role: str, word: str) -> None:
     facts = healthy(role)

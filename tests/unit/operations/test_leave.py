@@ -29,6 +29,7 @@ from tests.unit.clusters.classic import classic_cluster, converge_classic
 from tests.unit.clusters.native import MOST_ROUNDS, cluster, converge, cycle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import PKI, Machine, World, make_spec, server_secrets
+from tests.unit.variants import full
 
 SERVER, WORKER = make_spec("server"), make_spec("worker")
 KEY = "nodeagent/demo/nodes/{}/leaving"
@@ -413,8 +414,8 @@ def assert_others_ready(world: World, machine: Machine) -> None:
     converge(world, *others)
 
 
-@pytest.mark.parametrize("name", ["server13", "worker21"])
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("name", ["server13", full("worker21")])
+@pytest.mark.parametrize("death", [full("agent"), "power"])
 def test_killed_after_every_change_a_second_leave_finishes(name: str, death: str) -> None:
     total = 0
 
@@ -596,7 +597,7 @@ def test_a_server_that_is_needed_stays_one(tmp_path: Path) -> None:
     assert server.consul.is_server
 
 
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("death", [full("agent"), "power"])
 def test_killed_after_every_change_of_role_it_goes_on(death: str, tmp_path: Path) -> None:
     for after in range(14):
         world = busy_cluster()
@@ -622,7 +623,7 @@ def _made_classic() -> World:
     return world
 
 
-@pytest.mark.parametrize("name", ["server13", "worker21"])
+@pytest.mark.parametrize("name", [full("server13"), "worker21"])
 def test_a_node_of_a_classic_swarm_leaves_killed_anywhere(name: str) -> None:
     after, died = 0, True
     while died:

@@ -20,6 +20,7 @@ from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.classic import CLASSIC_ENGINE, MOST_ROUNDS
 from tests.unit.fakes import Machine, World, make_spec
+from tests.unit.variants import full
 
 SPEC = (
     "cluster: demo\nrole: server\nservers: 1\naddress: 10.10.0.0/16\njoin: []\n"
@@ -84,8 +85,8 @@ def assert_as_before(machine: Machine, before: dict[Path, str]) -> None:
     assert not machine.network.has_dns_address
 
 
-@pytest.mark.parametrize("resolved", [True, False], ids=["resolved", "resolv-conf"])
-@pytest.mark.parametrize("way", ["left", "forced"])
+@pytest.mark.parametrize("resolved", [True, full(False)], ids=["resolved", "resolv-conf"])
+@pytest.mark.parametrize("way", [full("left"), "forced"])
 def test_killed_after_every_change_a_second_reset_finishes(way: str, resolved: bool) -> None:
     def story(apply: Apply) -> None:
         machine, before = installed(resolved=resolved)

@@ -19,6 +19,7 @@ from nodeagent.steps import access, kv_keys, quorum
 from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed
 from tests.unit.fakes import PKI, Machine, World, made_once, make_spec
+from tests.unit.variants import full
 
 ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
 MOST_ROUNDS = 40
@@ -153,7 +154,7 @@ def killed_after(world: World, calls: int) -> Callable[..., bool]:
     return restore
 
 
-@pytest.mark.parametrize("purpose", PURPOSES)
+@pytest.mark.parametrize("purpose", [each if each == "ca" else full(each) for each in PURPOSES])
 def test_killed_after_each_of_its_writes_and_run_again(purpose: Purpose) -> None:
     most = 6 if purpose == "gossip" else 3
     for calls in range(most):

@@ -16,6 +16,7 @@ from tests.unit.branches import Killed
 from tests.unit.clusters.classic import classic_cluster
 from tests.unit.clusters.native import assert_one_swarm, cluster, converge, cycle
 from tests.unit.fakes import Machine, World
+from tests.unit.variants import full
 
 
 def runtimes(world: World) -> set[str]:
@@ -100,7 +101,7 @@ def test_consul_leaves_the_system_engine_with_the_next_boot() -> None:
         ("systemd", "forget_at_boot"),
     ],
 )
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("death", [full("agent"), "power"])
 def test_killed_while_it_prepares_that_the_node_goes_on(
     adapter: str, method: str, death: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

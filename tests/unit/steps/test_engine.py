@@ -29,6 +29,7 @@ from tests.unit.branches import Killed
 from tests.unit.clusters.native import rounds_until_idle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, World, make_spec
+from tests.unit.variants import full
 
 OPTS = {"max-size": "10m", "max-file": "10", "compress": "true"}
 STOCK = {"log-driver": "json-file", "log-opts": OPTS}
@@ -582,12 +583,12 @@ def test_a_tool_that_puts_its_own_file_back_again_and_again_has_no_engine_restar
 @pytest.mark.parametrize(
     ("owners", "merged"),
     [
-        pytest.param(None, {**STOCK, "dns": [dns.ADDRESS]}, id="no-file"),
-        pytest.param({}, {**STOCK, "dns": [dns.ADDRESS]}, id="empty-object"),
+        full(None, {**STOCK, "dns": [dns.ADDRESS]}, id="no-file"),
+        full({}, {**STOCK, "dns": [dns.ADDRESS]}, id="empty-object"),
         pytest.param(OWNERS, MERGED, id="owners-file"),
     ],
 )
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("death", ["agent", full("power")])
 def test_killed_after_every_change_it_is_restarted_once(
     owners: object, merged: object, death: str
 ) -> None:
@@ -617,8 +618,8 @@ TO_TWENTY: Section = {"engine": "{log: {max_size: 20m}}"}
 @pytest.mark.parametrize(
     ("third", "size"),
     [
-        pytest.param(TO_TWENTY, "20m", id="then-on-with-it"),
-        pytest.param({"engine": "{log: {max_size: 30m}}"}, "30m", id="then-a-third"),
+        full(TO_TWENTY, "20m", id="then-on-with-it"),
+        full({"engine": "{log: {max_size: 30m}}"}, "30m", id="then-a-third"),
         pytest.param({}, "10m", id="then-back-to-the-first"),
     ],
 )
@@ -730,7 +731,7 @@ def test_they_are_tried_again_when_something_is_new(news: str) -> None:
     assert_runs_with_its_file(machine)
 
 
-@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("death", [full("agent"), "power"])
 def test_killed_after_every_change_on_the_way_back(death: str) -> None:
     ready = dying()
     changes = 0
@@ -759,7 +760,7 @@ NO_CONTAINERD = 'failed to start daemon: failed to dial "/run/containerd/contain
     "words",
     [
         pytest.param(NO_CONTAINERD, id="containerd-is-away"),
-        pytest.param("failed to start daemon: no space left on device", id="the-disk-is-full"),
+        full("failed to start daemon: no space left on device", id="the-disk-is-full"),
     ],
 )
 def test_options_are_not_blamed_when_the_engine_does_not_run_with_the_old_ones_either(
