@@ -20,11 +20,13 @@ log = logging.getLogger(__name__)
 NOTICE_S = 2.0  # between two questions: the shortest notice is 30 s
 NO_PROVIDER_S = 300.0  # at most, where nobody answers them
 
-# It is also stopped with the agent, when the machine stays up. `$$` is a `$` for the shell.
+# It is also stopped with the agent, when the machine stays up. The script must have no dollar sign:
+# systemd doubles each one in the file of a transient unit, and reads that at a `daemon-reload`.
 _AT_STOP = (
-    '[ "$$(systemctl is-system-running)" = stopping ] || exit 0; '
-    "systemctl list-jobs | grep -Eq '(reboot|kexec).target' && how=--reboot; "
-    f"exec {paths.LAUNCHER} going-down $$how"
+    "systemctl is-system-running | grep -qx stopping || exit 0; "
+    "systemctl list-jobs | grep -Eq '(reboot|kexec).target' && "
+    f"exec {paths.LAUNCHER} going-down --reboot; "
+    f"exec {paths.LAUNCHER} going-down"
 )
 #: No process runs for it. systemd stops it before the units that it comes after, and waits.
 AT_SHUTDOWN = RunBeside(
@@ -35,7 +37,7 @@ AT_SHUTDOWN = RunBeside(
         "RemainAfterExit=yes",
         f"After={paths.ENGINE_UNIT} {paths.CONSUL_UNIT} {paths.DNS_UNIT} containerd.service",
         f"After={paths.UPDATE_UNIT}",  # the agent, which runs on, would take its end for a failure
-        'ExecStop=-/bin/sh -c "{}"'.format(_AT_STOP.replace('"', '\\"')),
+        f'ExecStop=-/bin/sh -c "{_AT_STOP}"',
         f"TimeoutStopSec={asking.GOING_DOWN_S + asking.ENDING_S + 10}",
     ),
 )
@@ -50,6 +52,7 @@ class Farewell:
     ask_provider: Callable[[], TerminationNotice | None]
     _spec: Spec | None = None
     _reason: str | None = None  # of the last notice; None: an earlier agent may have had one
+    _has_made_unit: bool = False  # this process; a restart of the agent keeps the former one's
     _is_wanted: threading.Event = field(default_factory=threading.Event)
 
     def follow(self, spec: Spec) -> None:
@@ -62,10 +65,18 @@ class Farewell:
         try:
             if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
                 return
-            if not self.host.systemd.unit(AT_SHUTDOWN.unit).is_active:
-                AT_SHUTDOWN.apply(self.host)
+            self._keep_unit()
         except HostError as error:  # there is a next round
             log.debug("%s", error)
+
+    def _keep_unit(self) -> None:
+        """Make the unit where it is gone, or may have the script of another release."""
+        if self.host.systemd.unit(AT_SHUTDOWN.unit).is_active:
+            if self._has_made_unit:
+                return
+            self.host.systemd.stop(AT_SHUTDOWN.unit)
+        AT_SHUTDOWN.apply(self.host)
+        self._has_made_unit = True
 
     def run(self, stop: threading.Event) -> None:
         """Ask the provider of a disposable machine, until `stop`; back off while none answers."""

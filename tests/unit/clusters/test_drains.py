@@ -221,6 +221,19 @@ def test_the_place_of_a_disposable_machine_is_given_up(
     assert after_s is None or not [key for key in shop.world.kv if "worker21" in key]
 
 
+def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
+    """systemd restarts that unit with the agent, so it keeps the script of the former release."""
+    machine = Shop()["worker21"]
+    farewell = Farewell(machine.host, lambda: None)
+    machine.systemd.executed.clear()
+    for _ in range(3):
+        machine.systemd.units[AT_SHUTDOWN.unit] = Unit("loaded", "active")
+        farewell.follow(machine.spec)
+    [command] = machine.systemd.executed
+    assert f"--unit={AT_SHUTDOWN.unit}" in command
+    assert "$" not in str(command), "a daemon-reload would double it"
+
+
 def test_a_providers_notice_drains_the_node_until_it_is_taken_back() -> None:
     shop = Shop()
     shop.configure(machine="disposable")
