@@ -30,6 +30,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 PROGRAM = Path("/opt/nodeagent")
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # Both are there as long as this node is to be one, whatever its image is made from.
 INSTALLED = (
     "etc/nodeagent/node.yaml",
@@ -114,9 +115,15 @@ def install(command: list[str], config: dict[str, str], program: Path) -> int:
     words = [*command, "install", "--spec", config["spec"]]
     if "secrets" in config and Path(config["secrets"]).exists():  # else they are installed already
         words += ["--secrets", config["secrets"]]
-    # By force: what was unpacked before the power went may be files without anything in them.
-    unpack = {"SHIV_ROOT": str(program / "lib"), "SHIV_FORCE_EXTRACT": "1"}
-    return subprocess.run(words, env={**os.environ, **unpack}).returncode
+    # What an earlier boot has unpacked may be empty files after a power cut, so it is replaced.
+    # What this boot has installed is whole, and in use.
+    note, this_boot = program / "installed-in-boot", f"{BOOT_ID.read_text('ascii')}{command}"
+    is_whole = note.is_file() and note.read_text("utf-8", "replace") == this_boot
+    unpack = {"SHIV_ROOT": str(program / "lib"), "SHIV_FORCE_EXTRACT": "0" if is_whole else "1"}
+    code = subprocess.run(words, env={**os.environ, **unpack}).returncode
+    if not code and program.is_dir():
+        note.write_text(this_boot, "utf-8")
+    return code
 
 
 def get_packages(config: dict[str, str], program: Path, beside: ThreadPoolExecutor) -> Future[None]:

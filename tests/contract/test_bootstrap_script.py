@@ -415,3 +415,16 @@ def test_a_package_is_installed_into_an_environment_of_its_own(tmp_path: Path) -
     assert gone.stderr.endswith(
         "could not install nodeagent==8.8: exit status 1 (correct agent.package or agent.index)\n"
     )
+
+
+def test_only_what_an_earlier_boot_has_unpacked_is_replaced(tmp_path: Path) -> None:
+    """Other processes use what this boot has installed, and write their bytecode into it."""
+    program = tmp_path / "release.pyz"
+    program.write_text("import os; print('force', os.environ['SHIV_FORCE_EXTRACT'])")
+    config = {"url": str(program), "sha256": hashlib.sha256(program.read_bytes()).hexdigest()}
+    assert "force 1" in bootstrap(tmp_path, **config).stdout
+    assert "force 0" in bootstrap(tmp_path, **config).stdout
+    note = tmp_path / "opt/installed-in-boot"
+    this_boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    note.write_text(note.read_text().replace(this_boot, "another\n"))
+    assert "force 1" in bootstrap(tmp_path, **config).stdout
