@@ -458,6 +458,9 @@ CALLS_ELECTION = (
 )
 ELECTIONS = 5  # in so short a time are no accident
 ELECTIONS_S = 600
+#: A server that has no leader, as at a new address, asks for votes every second or two. That is
+#: one incident, and is over when it has not asked for this long.
+ONE_INCIDENT_S = 30
 
 
 def _elections(facts: Facts) -> Iterator[Finding]:
@@ -468,6 +471,8 @@ def _elections(facts: Facts) -> Iterator[Finding]:
         times = entry.get("times", ())
         since = facts[CLOCK]["now"] - ELECTIONS_S
         if not re.search(CALLS_ELECTION, message) or len(times) < ELECTIONS or times[0] < since:
+            continue
+        if times[-1] - times[0] < ONE_INCIDENT_S < facts[CLOCK]["now"] - times[-1]:
             continue
         caller = re.search(rf"from=({ADDRESS.pattern})", message)
         name = "this server"

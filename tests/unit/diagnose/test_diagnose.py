@@ -23,7 +23,7 @@ from nodeagent.diagnose.steps import STEP_LAYERS
 from nodeagent.operations import leave
 from nodeagent.steps.story import STEPS
 from tests.unit.diagnose import cases
-from tests.unit.diagnose.cases import GONE, Case
+from tests.unit.diagnose.cases import GONE, NOW, Case
 from tests.unit.diagnose.cases.consul import (
     ELECTION,
     alter,
@@ -614,6 +614,18 @@ def test_restarts_of_consul_are_no_elections_that_somebody_called() -> None:
     changes = {"consul.log": alter(entries=[elections(ELECTION)])}
     verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert verdict.outcome == "ok"
+
+
+@pytest.mark.parametrize(("ago_s", "is_blamed"), [(2, True), (40, False)])
+def test_a_server_that_was_without_its_leader_once_is_blamed_while_that_lasts(
+    ago_s: int, is_blamed: bool
+) -> None:
+    """The real Consul asks so often after its machine has got another address."""
+    entry = elections(f"{ELECTION}10.10.0.12:8300")
+    entry["times"] = [NOW - ago_s - 2 * number for number in (4, 3, 2, 1, 0)]
+    changes = {"consul.log": alter(entries=[entry])}
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    assert (verdict.outcome != "ok") == is_blamed
 
 
 def test_every_step_has_its_place_in_the_order_of_blame() -> None:
