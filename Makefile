@@ -2,14 +2,14 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-# Machines wait for each other more than they work: two streams of tests, whatever the box has.
-TWO := -n 2 --dist loadgroup --no-loadscope-reorder
-THREE := -n 3 --dist loadgroup --no-loadscope-reorder
-PART = $(shell git rev-list --count HEAD)
+# Machines wait for each other more than they work, so the number of streams of tests is fixed.
+STREAMS = --dist loadgroup --no-loadscope-reorder -n
+# Python keeps what it has compiled, whatever the environment says: collection is twice as quick.
+unexport PYTHONDONTWRITEBYTECODE
 READY := $(VENV)/.ready-$(shell cat setup.cfg pyproject.toml | sha256sum | cut -c1-12)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint test test-unit test-core test-part test-full vm bench tried demo demo-down enter pictures dist docs schema reference diagnose-docs examples golden clean
+.PHONY: help venv lint test test-unit test-core journeys campaign bench tried demo demo-down enter pictures dist docs schema reference diagnose-docs examples golden clean
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r name what; do \
@@ -30,31 +30,26 @@ lint: venv  ## ruff check, ruff format --check, mypy --strict
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 
-test: lint  ## lint, test-unit and test-core at once; without root, says what it leaves out
-	@echo 'test-unit and test-core run side by side; each is shown when it has ended'
-	@$(MAKE) --no-print-directory --jobs=2 --keep-going --output-sync=target test-unit test-core
+test: lint  ## lint, test-unit and test-core; without root, says what it leaves out
+	@$(MAKE) --no-print-directory --keep-going test-unit test-core
 
 test-unit: venv  ## the tests in memory: no root, no network, no machines
 	$(BIN)/pytest -m 'not full' -n auto --dist worksteal tests/unit
 
-test-core: venv  ## the adapters on the real Consul and Engine, and one cluster of four machines
-	$(BIN)/pytest -m 'not full' $(TWO) tests/contract tests/lab
+test-core: venv  ## the adapters on the real Consul and Engine, and the first journey
+	$(BIN)/pytest -m 'not full' $(STREAMS) 2 tests/contract tests/journeys
 
-test-part: venv  ## a part of all else, another one after each commit: make test-part PART=3
-	$(BIN)/pytest --part $(PART) $(TWO)
+journeys: venv  ## the rest of the gate: all other journeys, and the slow contract tests (needs root)
+	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys
 
-test-full: lint  ## every test there is: five hours
-	$(BIN)/pytest -n auto --dist worksteal tests/unit
-	$(BIN)/pytest $(THREE) tests/contract tests/lab
-
-vm: venv  ## the tests on virtual machines: a kernel, GRUB and cloud-init as on a droplet (needs root)
-	$(BIN)/pytest tests/lab/test_droplet.py
+campaign: venv  ## one of docs/campaigns.md, up to an hour: make campaign NAME=chaos (needs root)
+	@$(BIN)/python -m tests.campaigns $(NAME)
 
 bench: venv  ## measure: docs/bench.md (needs root; 2 hours, or less: make bench PARTS=native)
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(OLD),--old $(OLD))
 
 tried: venv  ## docs/tried.md: each kind of machine as a node (needs root; see tests/lab/versions.py)
-	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/lab/test_flavours.py
+	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/journeys/engines
 
 demo: venv  ## four machines from user-data alone become a Swarm cluster (needs root)
 	$(BIN)/python -m tests.lab.demo

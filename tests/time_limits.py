@@ -18,7 +18,7 @@ import pytest
 from tests.lab.host import Process
 
 LIMIT_S = 600
-LIMIT_OF_FULL_S = 1800  # for tests marked `full`
+LIMIT_IN_A_CAMPAIGN_S = 1800
 AGAIN_S = 30  # from one alarm to the next: what puts things back can hang in several places
 
 _BEGAN = pytest.StashKey[float]()  # in clock ticks since boot, as `Process.start`
@@ -33,7 +33,7 @@ def pytest_configure() -> None:
 def _limit(item: pytest.Item) -> Generator[None, object, object]:
     now = time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK")
     began = item.stash.setdefault(_BEGAN, now)
-    limit_s = LIMIT_OF_FULL_S if item.get_closest_marker("full") else LIMIT_S
+    limit_s = LIMIT_IN_A_CAMPAIGN_S if item.get_closest_marker("campaign") else LIMIT_S
 
     def end(*_: object) -> None:
         _end_programs(began)
@@ -52,7 +52,7 @@ pytest_runtest_setup = pytest_runtest_call = pytest_runtest_teardown = _limit
 
 def begin_anew() -> None:
     """Give the running test its time again: for one that does as many rounds as it is asked."""
-    signal.setitimer(signal.ITIMER_REAL, LIMIT_OF_FULL_S, AGAIN_S)
+    signal.setitimer(signal.ITIMER_REAL, LIMIT_IN_A_CAMPAIGN_S, AGAIN_S)
 
 
 def _end_programs(since: float) -> None:

@@ -1,8 +1,8 @@
 """Which versions of Consul can run beside each other while a cluster is upgraded.
 
 Nodes take the version of their spec by themselves, one after another, so for a while both run. All
-limits here are about servers: workers only ask them. tests/lab/test_newer_versions.py upgrades
-whole clusters.
+limits here are about servers: workers only ask them. The campaign `upgrades` has whole
+clusters take newer versions.
 """
 
 from __future__ import annotations

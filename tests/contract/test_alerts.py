@@ -11,7 +11,7 @@ import yaml
 
 from nodeagent import cli, paths
 from nodeagent.agent import metrics
-from tests.unit.agent.test_metrics import PROMTOOL
+from tests import programs
 from tests.unit.agent.test_status import ABOUT, STORIES, status_after
 
 EXAMPLE = Path(__file__).parents[2] / "examples/production"
@@ -61,11 +61,11 @@ def test_each_alert_has_a_cause_here() -> None:
     assert {rule["alert"] for rule in group["rules"]} <= {cause.values[0] for cause in CAUSES}
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, of Debian's package prometheus")
 @pytest.mark.parametrize(("alert", "cause"), CAUSES)
 def test_an_alert_fires_for_its_cause(
     alert: str | None, cause: dict[str, str], tmp_path: Path
 ) -> None:
+    programs.need("promtool", package="prometheus")
     series = [
         {"series": name.replace("{", f"{{{NODE},"), "values": values}
         for name, values in {**HEALTHY, **cause}.items()

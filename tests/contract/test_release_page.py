@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import platform
-import shutil
 import subprocess
 import sys
 import threading
@@ -20,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__, paths
+from tests import programs
 from tools import build_release, release_page
 
 HERE = platform.machine()
@@ -91,8 +91,7 @@ class Computer:
 
 @pytest.fixture
 def computer(tmp_path: Path) -> Computer:
-    if not shutil.which("curl"):
-        pytest.skip("the install line needs curl")
+    programs.need("curl", package="curl")
     return Computer(tmp_path)
 
 

@@ -1,21 +1,24 @@
-"""What the tests of backups share: a stack to lose, and machines that come in place of others."""
+"""What the tests of backups share: a stack to lose, and the backups that servers keep of it."""
 
 from __future__ import annotations
 
-import contextlib
+import importlib
 import json
-import subprocess
-import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from nodeagent.spec import secrets
-from tests.lab import cluster, images
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+import yaml
+
+from nodeagent import paths
+from nodeagent.machine.adapters.backup_tools import LocalBackupTools
+from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.operations.backups import contents
+from tests.lab import cluster, host, pages
+from tests.lab.host import Waiting, wait_until
+from tests.lab.lab import GATEWAY, Machine, is_listening_on
+from tests.lab.sites import Site
 
 #: Without ingress and addresses of services, for the box's kernel may lack IPVS.
 STACK = f"""
@@ -42,111 +45,6 @@ configs:
   motto: {{file: /root/motto}}
 """
 SERVED = "hush\nbe back"  # the secret and the config
-
-
-@dataclass
-class Site:
-    """The machines that are there now, by name."""
-
-    lab: Lab
-    directory: Path  # the owner's
-    flavour: str = "trixie"
-    keys: dict[str, Any] = field(default_factory=dict)  # of the cluster file
-    machines: dict[str, Machine] = field(default_factory=dict)
-
-    def __getitem__(self, name: str) -> Machine:
-        return self.machines[name]
-
-    def user_data(self, places: Mapping[str, str], *options: str) -> str:
-        """Have the program write it for these machines; return what it says on stderr."""
-        servers = cluster.servers_of(places)
-        file = cluster.cluster_file(self.lab, join=servers, servers=len(servers), **self.keys)
-        (self.directory / "cluster.yaml").write_text(json.dumps(file), "utf-8")
-        keys = self.directory / "secrets.json"
-        if not keys.exists():
-            keys.touch(0o600)
-            keys.write_text(secrets.dump(cluster.server_secrets()).reveal(), "utf-8")
-        command = [sys.executable, str(cluster.release()), "user-data", "cluster.yaml", *options]
-        said = subprocess.run(command, cwd=self.directory, capture_output=True, text=True)
-        assert said.returncode == 0, said.stderr
-        return said.stderr
-
-    def make(self, places: Mapping[str, str]) -> list[Machine]:
-        """Make machines from the last user-data, and leave them off."""
-        made = []
-        for name, address in places.items():
-            role = "server" if name.startswith("server") else "worker"
-            user_data = (self.directory / f"{role}.yaml").read_text("utf-8")
-            made.append(
-                self.lab.machine(name, flavour=self.flavour, address=address, user_data=user_data)
-            )
-            self.machines[name] = made[-1]
-        return made
-
-    def begin(self, places: Mapping[str, str]) -> None:
-        """Make a new cluster."""
-        self.user_data(places)
-        self.boot(self.make(places))
-        cluster.wait_ready(self.machines.values(), 400)
-
-    def to_restore(self, backup: Path, places: Mapping[str, str]) -> list[Machine]:
-        """Make machines that bring the cluster back, and leave them off."""
-        self.keys["restore"] = {"archive": self.lab.serve(backup, backup.name)}
-        said = self.user_data(places, "--restore", str(backup))
-        assert "backup of cluster demo, from 20" in said
-        return self.make(places)
-
-    def boot(self, machines: list[Machine]) -> None:
-        for machine in machines:
-            machine.boot()
-        self.load_image(machines)
-
-    def load_image(self, machines: Collection[Machine]) -> None:
-        """Give each the stack's image, which owners have in a registry."""
-        url = self.lab.serve(images.box_archive(), "box.tar")
-
-        def load(machine: Machine) -> None:
-            def is_loaded() -> bool | Waiting:
-                if (
-                    cluster.status(machine).get("steps", {}).get("engine", {}).get("state")
-                    != "done"
-                ):
-                    return Waiting(cluster.status(machine).get("sentence"))
-                with contextlib.suppress(LabError):
-                    return bool(machine.sh(f"curl -sSf {url} | docker load", timeout_s=120))
-                return Waiting("docker load fails")
-
-            wait_until(is_loaded, 400, f"the image on {machine.name}")
-
-        with ThreadPoolExecutor(len(machines)) as pool:
-            list(pool.map(load, machines))
-
-    def destroy(self, names: Iterable[str]) -> None:
-        for name in list(names):
-            machine = self.machines.pop(name)
-            with contextlib.suppress(LabError):  # pytest shows it where a test fails
-                print(
-                    machine.sh(
-                        "journalctl -o short-precise -u 'nodeagent*' -t nodeagent | tail -90"
-                    )
-                )
-            machine.destroy()
-
-    def take_away(self, server: Machine) -> Path:
-        """Have a backup taken, and return a copy of it in the owner's directory."""
-        path = server.sh("nodeagent backup --now", timeout_s=120).strip()
-        copy = self.directory / Path(path).name
-        copy.write_bytes(cluster.inside(server, path).read_bytes())
-        return copy
-
-
-@contextlib.contextmanager
-def site(lab: Lab, directory: Path, flavour: str = "trixie", **keys: Any) -> Iterator[Site]:
-    made = Site(lab, directory, flavour, keys)
-    try:
-        yield made
-    finally:
-        made.destroy(made.machines)
 
 
 def deploy(server: Machine, db_on: str) -> None:
@@ -211,3 +109,76 @@ def wait_said(machine: Machine, command: str, words: str) -> None:
         return words in said or Waiting(said)
 
     wait_until(is_said, 120, f"`{command}` to say {words!r}")
+
+
+KEPT = cluster.PROJECT / "tests/data/backups"
+
+
+def places(letter: str, network: int, servers: int, workers: int = 0) -> dict[str, str]:
+    addresses = {f"server-{letter}{n}": f"10.10.{network}.{10 + n}" for n in range(1, servers + 1)}
+    addresses |= {f"worker-{letter}{n}": f"10.10.{network}.{20 + n}" for n in range(1, workers + 1)}
+    return addresses
+
+
+def ask_for(site: Site, **keys: str) -> None:
+    """Give the servers' specs this section `backups`; without `every`, none is taken unasked."""
+    for server in site.servers:
+        spec = yaml.safe_load(server.read(str(paths.SPEC)))
+        spec["backups"] = {"every": "never", **keys}
+        server.write(f"{paths.SPEC}.new", yaml.safe_dump(spec), 0o600)
+        server.sh(f"mv {paths.SPEC}.new {paths.SPEC}; systemctl restart nodeagent")
+    cluster.wait_ready(site.servers)
+
+
+def listed(machine: Machine) -> dict[str, Any]:
+    listing = json.loads(machine.sh("nodeagent backup --json"))
+    jsonschema: Any = importlib.import_module("jsonschema")
+    jsonschema.validate(listing, json.loads((pages.DOCS / "backup.schema.json").read_text()))
+    return dict(listing)
+
+
+def opened(path: Path) -> contents.Backup:
+    key = contents.key_of(cluster.server_secrets(), LocalPki())
+    return contents.read(LocalBackupTools(), path, key)
+
+
+def wait_everywhere(site: Site, name: str) -> None:
+    def is_everywhere() -> bool | Waiting:
+        path = str(paths.BACKUPS / name)
+        lacking = [each for each in site.machines if not cluster.inside(site[each], path).exists()]
+        return not lacking or Waiting(lacking)
+
+    wait_until(is_everywhere, 90, f"{name} to be on all nodes")
+
+
+PORT = 8099  # of the server that backups are sent to
+
+
+def assert_the_pages_lines_send_them_away(site: Site, program: str) -> None:
+    """Have restic or rclone send a backup to a server outside, and fetch it from there."""
+    host.prepare(packages={name: f"/usr/bin/{name}" for name in (program, "rclone")})
+    section = pages.printed("backups.md", f"send: {program}")
+    way_back = pages.printed("backups.md", {"restic": "--target", "rclone": "demo ."}[program])
+    url = f"http://{GATEWAY}:{PORT}"
+    for server in site.servers:
+        shutil.copy(f"/usr/bin/{program}", cluster.inside(server, "/usr/bin"))
+        server.write("/etc/restic/repo", f"rest:{url}/\n")
+        server.write("/etc/restic/password", "open sesame\n", 0o600)
+        server.write("/root/.config/rclone/rclone.conf", f"[away]\ntype = webdav\nurl = {url}\n")
+    first, second, _ = site.servers
+    away = site.directory / program
+    away.mkdir()
+    protocol = "restic" if program == "restic" else "webdav"
+    serve = ("rclone", "serve", protocol, f"--addr={GATEWAY}:{PORT}", "--config=/dev/null", away)
+    site.lab.start("away", *serve, listens=lambda pid: is_listening_on(pid, "tcp", PORT))
+    try:
+        if program == "restic":
+            first.sh("restic --repository-file /etc/restic/repo -p /etc/restic/password init")
+        ask_for(site, **yaml.safe_load(section)["backups"])
+        name = site.take_away(first).name
+        wait_said(site.all[-1], "nodeagent status --cluster", "old, and has left the cluster")
+        second.sh(f"mkdir /root/{program}; cd /root/{program}; export HOME=/root; {way_back}")
+        found = second.sh(f"find /root/{program} -name {name}")
+        assert "1 secret: shop_word" in second.sh(f"nodeagent backup {found}")
+    finally:
+        site.lab.stop("away")

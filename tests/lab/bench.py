@@ -22,12 +22,12 @@ from pathlib import Path
 from typing import Any
 
 from tests.lab import classic, cluster, first_boot, fleet, images, load, native, releases, thousand
-from tests.lab.conftest import TESTS
+from tests.lab.classic_cluster import IS_REAL, classic_file
 from tests.lab.droplet import Region
+from tests.lab.fixtures import TESTS
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.measured import Table, save
-from tests.lab.test_classic_cluster import IS_REAL, classic_file
 
 FOUR = {**cluster.SERVERS, **cluster.WORKERS}
 FOUR_NODES = f"{len(FOUR)} nodes"  # the heading of a column

@@ -25,6 +25,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from nodeagent import paths
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.operations import userdata
@@ -37,6 +39,7 @@ from tests.lab.lab import Lab, Machine
 PROJECT = Path(__file__).parents[2]
 SERVERS = {f"server{number}": f"10.10.0.{10 + number}" for number in (1, 2, 3)}
 WORKERS = {"worker1": "10.10.0.21"}
+PAIR = {"server1": SERVERS["server1"], **WORKERS}
 CONSUL_IMAGE = images.CONSUL_IMAGE
 BOX_IMAGE = images.BOX_IMAGE
 READY_TIMEOUT_S = 180
@@ -190,6 +193,42 @@ systemctl start nodeagent
 """
 
 
+@contextlib.contextmanager
+def shorter_waits(machines: Sequence[Machine], seconds: Mapping[str, float]) -> Iterator[None]:
+    """Have the agents of these machines wait less long, for as long as the block lasts.
+
+    `seconds` has values for constants of the program, by names like `steps.consul.HUNG_S`.
+    """
+    for machine in machines:
+        machine.write("/srv/waits.json", json.dumps(seconds))
+        drive(machine, "/srv/hurried")
+    try:
+        on_all(machines, "systemctl restart nodeagent")
+        wait_ready(machines)
+        yield
+    finally:
+        on_all(machines, DRIVE_NO_MORE)
+
+
+def edit_spec(machine: Machine, **changes: object) -> None:
+    """Give keys of a node's spec other values, and have its agent read them; None removes a key."""
+    keys = {**yaml.safe_load(machine.read(str(paths.SPEC))), **changes}
+    kept = {key: value for key, value in keys.items() if value is not None}
+    machine.write(str(paths.SPEC), yaml.safe_dump(kept), 0o600)
+    machine.run("systemctl", "restart", "nodeagent", timeout_s=60)
+
+
+def wait_state(machine: Machine, state: str, words: str = "") -> dict[str, Any]:
+    """Return the agent's status once it has this state, and these words in its sentence."""
+
+    def reported() -> dict[str, Any] | Waiting:
+        said = status(machine)
+        is_it = said.get("state") == state and words in said["sentence"]
+        return said if is_it else Waiting(said.get("sentence"))
+
+    return wait_until(reported, READY_TIMEOUT_S, f"{machine.name} to be {state} {words}")
+
+
 def on_all(machines: Sequence[Machine], script: str, nodes: int = 0) -> list[str]:
     """Run a shell script on all these machines at once, and return what it printed on each.
 
@@ -308,13 +347,6 @@ def ask_consul(machine: Machine, path: str, *curl_options: str) -> str:
 def consul_kv(machine: Machine, key: str) -> str:
     """The value of a key of the cluster in Consul, such as `swarm/state`."""
     return ask_consul(machine, f"kv/nodeagent/demo/{key}?raw")
-
-
-def forget_token(server: Machine, name: str) -> None:
-    """Delete the Consul token of the node `name`, so that a new machine of that name gets one."""
-    for token in json.loads(ask_consul(server, "acl/tokens")):
-        if token["Description"].split()[2:4] == ["node", name]:
-            ask_consul(server, f"acl/token/{token['AccessorID']}", "-X", "DELETE")
 
 
 def retire(machine: Machine) -> None:

@@ -31,8 +31,8 @@ TAIL = """
 {repaired} times the node was well again by the agent or by the commands that were advised. The
 other advice asks for an edit, a backup or a decision. {ending}
 
-Written by `python -m tests.lab.damage_table LOG`, with the
-log of `NODEAGENT_DAMAGES=all NODEAGENT_DAMAGES_LOG=LOG pytest tests/lab/test_damages.py`.
+Written by `python -m tests.lab.damage_table LOG`, with the log of
+`NODEAGENT_DAMAGES=all NODEAGENT_DAMAGES_LOG=LOG pytest tests/campaigns/diagnose/test_damages.py`.
 """
 WHOLE = """The owner's volume and file, the host name
 and the membership in the Swarm outlasted all of it."""

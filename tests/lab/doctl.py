@@ -2,8 +2,8 @@
 
 It takes and refuses what doctl 1.99 does (github.com/digitalocean/doctl), and asks the service that
 DIGITALOCEAN_API_URL names: that of account.py. `COMMANDS` has a function for each command. Only
-Python's standard library is needed. tests/lab/test_quick_start.py runs the real doctl in its place
-when NODEAGENT_LAB_DOCTL names one.
+Python's standard library is needed. The tests run the real doctl in its place when
+NODEAGENT_LAB_DOCTL names one.
 """
 
 from __future__ import annotations
@@ -244,6 +244,11 @@ COMMANDS: Mapping[str, tuple[Callable[[argparse.Namespace], None], tuple[str, ..
 }
 
 
+class Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        fail(message)
+
+
 def main(words: Sequence[str]) -> None:
     if not words or words[0] != "compute":
         fail(f'unknown command "{" ".join(words[:1])}" for "doctl"')
@@ -252,7 +257,7 @@ def main(words: Sequence[str]) -> None:
     if not name:
         fail(f'unknown command "{" ".join(words[1:3])}" for "doctl compute"')
     run, flags, required_flags = COMMANDS[name]
-    parser = argparse.ArgumentParser(prog="doctl", allow_abbrev=False, add_help=False)
+    parser = Parser(prog="doctl", allow_abbrev=False, add_help=False)
     parser.add_argument("names", nargs="*")
     for flag in flags:
         if flag.endswith("=") or flag == "--format":

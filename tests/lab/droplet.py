@@ -31,6 +31,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, TypeVar
 
+from nodeagent import paths
 from tests.lab import disk, host, metadata, qemu
 from tests.lab.host import LabError, Process, Waiting, run, wait_until
 from tests.lab.lab import BRIDGE, ENVIRONMENT, GATEWAY, Lab
@@ -417,3 +418,16 @@ class Droplet:
         """The end of the console log, to be put behind the text of an error."""
         text = self.console_log.read_text("utf-8", "replace") if self.console_log.exists() else ""
         return f"\n{self.console_log} ends:\n{text[-2000:]}"
+
+
+def wait_ready(droplet: Droplet) -> dict[str, Any]:
+    """Wait until the agent says that its node is ready; returns its status."""
+
+    def ready() -> dict[str, Any] | Waiting:
+        text = droplet.glance(str(paths.STATUS))
+        if isinstance(text, Waiting):
+            return text
+        status = dict(json.loads(text))
+        return status if status["state"] == "ready" else Waiting(status["sentence"])
+
+    return droplet.wait(ready, "a ready node")

@@ -15,7 +15,7 @@ from nodeagent.machine.model import service_id
 from tests.lab import cluster
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
-from tests.lab.test_cluster import the_one_swarm
+from tests.lab.membership import the_one_swarm
 
 NODES = {
     "server-p1": "10.10.5.11",

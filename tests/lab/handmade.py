@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent import paths
-from tests.lab import cluster, images
+from tests.lab import cluster, images, pages
 from tests.lab.account import let_in, make_laptop
 from tests.lab.host import LabError, wait_until
 from tests.lab.lab import Lab, Machine
@@ -110,3 +110,29 @@ def name_consul(made: Handmade, **more: object) -> None:
     directory.mkdir(0o700, exist_ok=True)
     consul = {**cluster.cluster_file(made.lab)["consul"], **more}
     (directory / "cluster.yaml").write_text(json.dumps({"consul": consul}), "utf-8")
+
+
+#: As the agents of Portainer and Swarmpit do, which the lab cannot have.
+WATCHER = (
+    "docker service create -d --name=watcher --mode=global --no-resolve-image --stop-signal=KILL "
+    f"--mount=type=bind,src=/run/docker.sock,dst=/run/docker.sock {cluster.BOX_IMAGE} sleep 99999"
+)
+
+
+def command(words: str, manager: Machine) -> str:
+    """The page's line that ends in these words, for this manager."""
+    block = pages.printed("moving.md", f"192.0.2.11 {words or '--plan'}")
+    lines = [line.partition("#")[0].strip() for line in block.splitlines()]
+    [line] = [line for line in lines if line.endswith(f"192.0.2.11 {words}".strip())]
+    return line.replace("192.0.2.11", manager.address)
+
+
+def assert_without_nodeagent(made: Handmade) -> None:
+    for machine in made.machines.values():
+        for path in (paths.PROGRAM, paths.SPEC, paths.STATE, paths.CLOUD_INIT_SCRIPT):
+            assert not cluster.inside(machine, str(path)).exists(), (machine.name, path)
+
+
+def assert_well(machine: Machine) -> None:
+    said = machine.run("nodeagent", "diagnose", "--wait=90", check=False, timeout_s=180)
+    assert said.returncode == 0, said.stdout

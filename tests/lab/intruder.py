@@ -564,3 +564,7 @@ def remember(machine: Machine, to: Path) -> None:
     for name, command in (("agent", "nodeagent run"), ("consul", "consul agent -config-dir")):
         (pid,) = (pid for pid, command_line in command_lines.items() if command in command_line)
         dump_memory(pid, to / name)
+
+
+KEYRING = "/var/lib/nodeagent/consul/data/serf/local.keyring"
+SECRETS = "/etc/nodeagent/secrets.json"

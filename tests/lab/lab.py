@@ -70,7 +70,10 @@ _WITH_ENVIRONMENT = (
 
 #: Directories of a machine that lie on the box's own file system: its root is an overlay, on which
 #: an Engine cannot store images. Relative to the machine's root, and to its `volumes` on the box.
-VOLUMES = ("var/lib/docker", "var/lib/containerd", "var/lib/nodeagent")
+VOLUMES = ("var/lib/docker", "var/lib/containerd")
+#: The same for the System Engine, on machines with classic Swarm. Others have nothing at this
+#: path until nodeagent makes it, as at a provider.
+STATE_VOLUME = "var/lib/nodeagent"
 
 #: Runs a machine until it is powered off or killed. nspawn with --keep-unit does not restart a
 #: rebooted machine itself but exits with 133, EXIT_FORCE_RESTART (systemd: src/nspawn/nspawn.c).
@@ -140,6 +143,17 @@ class Machine:
         return f"Machine({self.name!r}, {self.address})"
 
     # -- its present state
+
+    @property
+    def mounted_volumes(self) -> list[str]:
+        """Those of `VOLUMES` and `STATE_VOLUME` that it has."""
+        return [path for path in (*VOLUMES, STATE_VOLUME) if (self.volumes / path).is_dir()]
+
+    @property
+    def state(self) -> Path:
+        """Where its /var/lib/nodeagent is on the box, whether it is on or off."""
+        top = self.volumes if STATE_VOLUME in self.mounted_volumes else self.root
+        return top / STATE_VOLUME
 
     @property
     def port(self) -> str:
@@ -245,7 +259,7 @@ class Machine:
             "--link-journal=no",
             "--console=read-only",
         ]
-        command += [f"--bind={self.volumes / path}:/{path}" for path in VOLUMES]
+        command += [f"--bind={self.volumes / path}:/{path}" for path in self.mounted_volumes]
         if Path("/dev/net/tun").exists():
             command.append("--bind=/dev/net/tun")
         command += ["--", "--show-status=yes"]
@@ -437,7 +451,7 @@ class Machine:
         """
         if self.running:
             return self.run(*argv, input=input)
-        if any(path.startswith(f"/{volume}/") for path in argv for volume in VOLUMES):
+        if any(path.startswith(f"/{volume}/") for path in argv for volume in self.mounted_volumes):
             raise LabError(f"{self.name} is off: look into {self.volumes} for {argv[-1]}")
         return run("chroot", self.root, *argv, input=input, timeout_s=30)
 
@@ -515,6 +529,8 @@ class Machine:
             directory.mkdir(parents=True)
         for path in VOLUMES:
             (self.volumes / path).mkdir(parents=True)
+        if flavour_named(self.flavour).swarm_mode == "classic":
+            (self.volumes / STATE_VOLUME).mkdir()
         self._mount()
         network = _NETWORK.format(address=self.address, bits=PREFIX_BITS, gateway=GATEWAY)
         # Another instance id each time: by it cloud-init tells a copied disk from the first one.

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from tests.lab.host import LabError
 from tests.lab.lab import Machine
 
+PAUSE_S = 1.5  # between two looks, which would otherwise take a processor for themselves
+
 
 @dataclass
 class Looks:
@@ -60,3 +62,4 @@ def _look(machine: Machine, looks: Looks, has_ended: threading.Event) -> None:
         looks.outcomes[verdict["outcome"]] += 1
         if verdict["outcome"] not in ("ok", "converging"):
             looks.blamed.append(f"{machine.name} after {age_s:.0f} s: {verdict['sentence']}")
+        has_ended.wait(PAUSE_S)

@@ -117,12 +117,6 @@ def ready_at(machines: Sequence[Machine]) -> float | Waiting:
     return max(float(status["began"]) + float(status["ready_s"]) for status in statuses)
 
 
-def set_security(machines: Sequence[Machine], security: Literal["on", "off"]) -> None:
-    """Rewrite the specs of these machines; their agents read them at their next start."""
-    for machine in machines:
-        machine.write(str(paths.SPEC), spec_text(machine, security), 0o600)
-
-
 def spec_text(machine: Machine, security: Literal["on", "off"]) -> str:
     """The text of the machine's spec, with `security: off` or without."""
     text = machine.read(str(paths.SPEC)).removesuffix(OFF)

@@ -15,11 +15,11 @@ from subprocess import CompletedProcess
 from typing import Literal
 
 from tests.lab import cluster, images, owners_outside, repositories
+from tests.lab.data_disks import LOOP_DEVICES
 from tests.lab.host import Waiting, run, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.owners_outside import ADDRESS, MIRROR, PACKAGES
 from tests.lab.owners_server import SYSLOG_PORT
-from tests.lab.test_data_disk import LOOP_DEVICES
 
 PLACES = {"server-o1": "10.10.6.71", "worker-o1": "10.10.6.72"}
 ROLES = ("server", "worker")

@@ -73,3 +73,6 @@ def commands(code: str) -> list[Command]:
         else:
             found[-1] = Command(found[-1].text, (*found[-1].shown, line))
     return found
+
+
+NAMES = ("server1", "server2", "server3", "worker1")

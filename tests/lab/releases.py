@@ -19,8 +19,9 @@ FIRST = "0d1c726f479168ed5e78b2aaa662a5005eb7d91f"
 SECOND = "eb0d09aaeb518b691b7d0eaa4dd4836455c52b43"
 #: The third, 0.2.0.
 THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
-#: What the first two call themselves.
-OLD_VERSION = "0.1.0"
+#: Nodes update themselves only to a higher version, and this tree may still have the third's. So
+#: the third is built with this number where its nodes are to do that.
+BEFORE_THIS_TREE = "0.1.99"
 
 
 def of(commit: str, version: str = "") -> Path:
@@ -50,7 +51,7 @@ def of(commit: str, version: str = "") -> Path:
             (release,) = Path(scratch, "dist").glob("*.pyz")
             run("cp", release, part)
 
-    kind = "newer-release" if version else f"release-{commit[:7]}"
+    kind = f"release-as-{version}" if version else f"release-{commit[:7]}"
     return images.stored(kind, [commit, version, platform.machine()], build, ".pyz")
 
 

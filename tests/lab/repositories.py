@@ -17,6 +17,10 @@ NEWER_ENGINE = ("docker.io", "docker-cli", "containerd", "runc", "tini", "tini-s
 NFTABLES = ("nftables", "libnftables1", "libjansson4")
 #: A stand-in for a kernel. Like Debian's, it asks nobody for the reboot that it needs.
 KERNEL = "linux-image-lab"
+#: A stand-in for one of the Engine's packages, under the name that Ubuntu has for it.
+CONTAINERD = "containerd-stable"
+#: A stand-in for any other package.
+LIBRARY = "libshop"
 #: By whom a source says that it is: one of security updates, and that of point releases.
 SECURITY, POINT_RELEASE = "Debian-Security", "Debian"
 FAILS = "#!/bin/sh\necho 'no space left on device' >&2\nexit 1\n"
@@ -131,3 +135,15 @@ def no_engine(lab: Lab, directory: Path) -> str:
 def newer_engine(lab: Lab) -> str:
     """Have that source serve the Engine of Debian sid, and return its URL."""
     return lab.serve(images.repository(NEWER_ENGINE, "sid"), "engine")
+
+
+#: Each with what it needs in Debian 13.
+UNATTENDED_UPGRADES = (
+    *("unattended-upgrades", "xz-utils", "distro-info-data", "libatomic1", "libglib2.0-0t64"),
+    *("python-apt-common", "python3-apt", "python3-dbus", "python3-distro-info"),
+)
+NEEDRESTART = (
+    *("needrestart", "gettext-base", "perl", "perl-modules-5.40", "libperl5.40", "libgdbm6t64"),
+    *("libgdbm-compat4t64", "libintl-perl", "libmodule-find-perl", "libterm-readkey-perl"),
+    *("libproc-processtable-perl", "libsort-naturally-perl"),
+)

@@ -1,8 +1,8 @@
 """Faults that are put into real machines, to see what `nodeagent diagnose` finds.
 
-Each module of this package has a table `FAULTS` for one group of checks. tests/lab/test_diagnose.py
-takes them all: it boots the machines that a fault needs, injects it, looks at the first finding,
-and mends it. An `Act` is what is done to a machine; most are shell scripts. Where none undoes the
+Each module of this package has a table `FAULTS` for one group of checks. A test of the journey
+`trouble` or of the campaign `diagnose` injects each fault, looks at the first finding, and mends
+it. An `Act` is what is done to a machine; most are shell scripts. Where none undoes the
 fault, it is mended by the commands that `diagnose` prints, as they stand.
 """
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import shutil
 import subprocess
 from typing import Any
 
@@ -13,6 +12,7 @@ from nodeagent import paths
 from nodeagent.agent import metrics
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.steps.story import STEPS
+from tests import programs
 from tests.unit.agent.test_daemon import Build, rig
 from tests.unit.agent.test_status import ABOUT, READY, STORIES, status_after
 from tests.unit.expect import assert_golden
@@ -20,7 +20,6 @@ from tests.unit.fakes import NOW
 
 __all__ = ["rig"]
 parser: Any = importlib.import_module("prometheus_client.parser")
-PROMTOOL = shutil.which("promtool")
 
 
 def rendered(story: str) -> str:
@@ -54,12 +53,11 @@ def test_each_step_is_in_one_state() -> None:
 
 def promtool(text: str) -> tuple[int, str]:
     """What it says of this text."""
-    words = [PROMTOOL or "promtool", "check", "metrics"]
+    words = [str(programs.need("promtool", package="prometheus")), "check", "metrics"]
     result = subprocess.run(words, input=text, capture_output=True, text=True)
     return result.returncode, result.stdout + result.stderr
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed (package prometheus)")
 @pytest.mark.parametrize("story", STORIES)
 def test_promtool_has_no_objections(story: str) -> None:
     assert promtool(rendered(story)) == (0, "")

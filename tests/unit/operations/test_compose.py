@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -16,11 +15,11 @@ from nodeagent.diagnose.facts.engine import TOKEN
 from nodeagent.errors import HostError
 from nodeagent.machine.probes import Answer
 from nodeagent.operations import compose
+from tests import programs
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.expect import assert_golden
 
 # Version 1 or 2: Debian's package of either brings this command.
-COMPOSE = shutil.which("docker-compose")
 CANARY = "0c6f3c1e-canary"
 HOST = {
     "NetworkMode": "host",
@@ -88,13 +87,17 @@ def test_a_system_engine_that_does_not_answer_is_an_error() -> None:
 def read_by_compose(text: str, file: Path) -> Any:
     """The services as `docker-compose config` has them."""
     file.write_text(text)
-    words = [COMPOSE or "docker-compose", "-f", str(file), "config"]
+    words = [
+        str(programs.need("docker-compose", package="docker-compose")),
+        "-f",
+        str(file),
+        "config",
+    ]
     done = subprocess.run(words, capture_output=True, text=True, env={TOKEN: "abc"})
     assert done.returncode == 0, done.stderr
     return yaml.safe_load(done.stdout)["services"]
 
 
-@pytest.mark.skipif(COMPOSE is None, reason="docker-compose is not installed")
 def test_docker_compose_reads_the_same(tmp_path: Path) -> None:
     text = compose.render(compose.read(probes(CONSUL, JOIN)))
     services = read_by_compose(text, tmp_path / "docker-compose.yml")

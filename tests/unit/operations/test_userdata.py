@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import re
-import shutil
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from nodeagent.operations import userdata
 from nodeagent.spec import secrets, spec
 from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import Agent, Cluster, Role, Spec
+from tests import programs
 from tools import render_examples
 
 PROJECT = Path(__file__).parents[3]
@@ -246,9 +246,9 @@ def test_the_examples_hold_no_keys_and_no_machine_takes_them(role: Role) -> None
         secrets.parse(content, "secrets.json", role, PKI)
 
 
-@pytest.mark.skipif(not shutil.which("cloud-init"), reason="no cloud-init command here")
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_cloud_init_itself_finds_it_valid(role: Role, tmp_path: Path) -> None:
+    programs.need("cloud-init", package="cloud-init")
     path = tmp_path / "user-data"
     shared = cluster(Agent(package="nodeagent"), security=None)
     text = userdata.secrets_text(shared, role, secrets.new(PKI, NOW), PKI, NOW)

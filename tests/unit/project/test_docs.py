@@ -24,6 +24,7 @@ from tests.lab import pages
 from tools import reference
 
 PROJECT = Path(__file__).parents[3]
+LAB_FOLDERS = ("tests/lab", "tests/journeys", "tests/campaigns")
 PAGES = {
     str(path.relative_to(PROJECT)): path.read_text("utf-8")
     for path in (*PROJECT.glob("*.md"), *PROJECT.glob("[c-d]*/**/*.md"))
@@ -133,7 +134,9 @@ def test_what_is_made_from_the_program_is_current(name: str) -> None:
 
 def printed_calls() -> Iterator[tuple[str, str, tuple[str, ...]]]:
     """The page, the words and what is replaced, of each `printed` whose words are written out."""
-    for path in sorted((PROJECT / "tests/lab").rglob("*.py")):
+    for path in sorted(
+        path for folder in LAB_FOLDERS for path in PROJECT.glob(f"{folder}/**/*.py")
+    ):
         text = path.read_text("utf-8")
         if "printed(" not in text:
             continue

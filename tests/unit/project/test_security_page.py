@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.machine.model import OWN_SERVICES
 from nodeagent.steps import access, kv_keys, mode, places, swarm_record
-from tests.lab.test_attacks import EVERYWHERE, LISTENERS
+from tests.lab.listeners import EVERYWHERE, LISTENERS
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
 

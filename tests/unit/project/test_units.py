@@ -10,10 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from tests import programs
+
 UNITS = Path(__file__).parents[3] / "systemd"
-needs_systemd = pytest.mark.skipif(
-    not shutil.which("systemd-analyze"), reason="no systemd-analyze here"
-)
+needs_systemd = pytest.mark.usefixtures("systemd_analyze")
+
+
+@pytest.fixture
+def systemd_analyze() -> None:
+    programs.need("systemd-analyze", package="systemd")
 
 
 class Unit(configparser.RawConfigParser):

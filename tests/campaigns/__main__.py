@@ -1,0 +1,79 @@
+"""`make campaign NAME=…`: runs one campaign, and notes its result in docs/campaigns.md."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+from xml.etree import ElementTree
+
+PROJECT = Path(__file__).parents[2]
+PAGE = PROJECT / "docs/campaigns.md"
+NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init__.py"))
+TWO_STREAMS = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
+#: The unit tests that are marked `full` belong to these campaigns.
+UNIT_TESTS = {
+    "chaos": ("tests/unit", "--ignore=tests/unit/project"),
+    "pages": ("tests/unit/project",),
+}
+
+
+def git(*words: str) -> str:
+    return subprocess.check_output(["git", *words], cwd=PROJECT, text=True).strip()
+
+
+def result_of(report: Path) -> str:
+    """The counts of a JUnit report, and the files in which a test has failed."""
+    counts: Counter[str] = Counter()
+    red_files = set()
+    for case in ElementTree.parse(report).iter("testcase"):
+        tags = {child.tag for child in case}
+        if tags & {"failure", "error"}:
+            counts["failed"] += 1
+            red_files.add(case.attrib["classname"].rpartition(".")[2] or case.attrib["name"])
+        else:
+            counts["skipped" if "skipped" in tags else "passed"] += 1
+    kinds = [kind for kind in ("passed", "skipped", "failed") if counts[kind]]
+    result = ", ".join(f"{counts[kind]} {kind}" for kind in kinds)
+    return f"{result} ({', '.join(sorted(red_files))})" if red_files else result
+
+
+def with_row(page: str, name: str, *cells: str) -> str:
+    """The page with these cells in the campaign's row of the table."""
+    row = f"| {name} | {' | '.join(cells)} |"
+    changed, count = re.subn(rf"(?m)^\| {name} \|.*$", row, page)
+    if count != 1:
+        raise LookupError(f"{PAGE} needs one row for the campaign {name}")
+    return changed
+
+
+def main(words: list[str]) -> int:
+    if len(words) != 1 or words[0] not in NAMES:
+        print(f"make campaign NAME=…, with one of: {', '.join(NAMES)}", file=sys.stderr)
+        return 2
+    [name] = words
+    commit = git("rev-parse", "--short=8", "HEAD")
+    if git("status", "--porcelain", "--", ".", f":!{PAGE.relative_to(PROJECT)}"):
+        commit += " with changes"
+    streams = () if name == "vms" else TWO_STREAMS  # an emulated machine takes both processors
+    tests = (f"tests/campaigns/{name}", *UNIT_TESTS.get(name, ()))
+    began = time.monotonic()
+    with tempfile.TemporaryDirectory() as scratch:
+        report = Path(scratch, "report.xml")
+        pytest = (sys.executable, "-m", "pytest", "-m", "full", f"--junit-xml={report}")
+        code = subprocess.run([*pytest, *streams, *tests], cwd=PROJECT, check=False).returncode
+        if code not in (0, 1):  # it was interrupted, or could not begin
+            return code
+        result = result_of(report)
+    minutes = f"{(time.monotonic() - began) / 60:.0f}"
+    run = f"{time.strftime('%F')}, {commit}"
+    PAGE.write_text(with_row(PAGE.read_text("utf-8"), name, run, minutes, result), "utf-8")
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

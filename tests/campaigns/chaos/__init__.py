@@ -1,0 +1,1 @@
+"""Kills, power cuts, partitions and lost servers, in many orders."""

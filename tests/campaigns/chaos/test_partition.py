@@ -1,0 +1,13 @@
+"""Two servers, or a worker, are cut off from the others and let back."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lab.lab import Machine
+from tests.lab.partitions import assert_partition_heals
+
+
+@pytest.mark.parametrize("who", ["two", "worker"])
+def test_a_partition_and_its_end(four: list[Machine], who: str) -> None:
+    assert_partition_heals(four, who)

@@ -1,0 +1,216 @@
+"""A cluster comes back from a backup, on machines with other names and addresses.
+
+With NODEAGENT_LAB_DOCKERD, the same on that Engine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.machine import protobuf
+from nodeagent.machine.adapters.backup_tools import LocalBackupTools
+from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.operations.backups import contents
+from tests.lab import backups, cluster, sites
+from tests.lab.backups import KEPT, places
+from tests.lab.host import LabError, Waiting, wait_until
+from tests.lab.lab import Lab, Machine
+
+WITHIN_S = 120  # of the last boot's end
+
+
+@pytest.mark.parametrize("flavour", ["trixie", "sid"])
+def test_all_five_are_lost_and_then_the_servers(
+    lab: Lab, tmp_path: Path, flavour: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with sites.site(lab, tmp_path, flavour) as site:
+
+        def restore(backup: Path, new: dict[str, str], db_on: str) -> None:
+            machines = site.to_restore(backup, new)
+            began = time.time()
+            site.boot(machines)
+            cluster.wait_ready(site.machines.values())
+            backups.wait_stack(site.machines.values(), db_on)
+            took_s = time.time() - began
+            booted_s = max(cluster.status(each)["began"] for each in machines) - began
+            version = machines[0].sh("docker version -f {{.Server.Version}}").strip()
+            with capsys.disabled():
+                print(f"\nEngine {version}, {len(new)} new machines: {took_s:.0f} s from power-on,")
+                print(f"of which {booted_s:.0f} s until the last agent has started")
+            assert took_s - booted_s < WITHIN_S
+            assert cluster.swarm(machines[0])["Cluster"]["ID"] == swarm_id
+            assert cluster.ask_consul(machines[0], "kv/owner?raw") == "kept"
+            backups.wait_members(machines[0], site.machines)
+
+        site.begin(places("a", 7, 3, 2))
+        first = site["server-a1"]
+        swarm_id = cluster.swarm(first)["Cluster"]["ID"]
+        first.sh("docker node update --label-add zone=east server-a3")
+        cluster.ask_consul(first, "kv/owner", "-X", "PUT", "-d", "kept")
+        backups.deploy(first, "worker-a2")
+        backups.wait_stack(site.machines.values(), "worker-a2")
+        backup = site.take_away(site["server-a2"])
+
+        site.destroy(site.machines)
+        restore(backup, places("b", 8, 3, 2), "worker-b2")
+        expected = {"server-b3": {"zone": "east"}, "worker-b2": {"disk": "fast"}}
+        assert backups.labels(site["server-b1"]) == expected
+
+        def containers() -> list[str]:
+            workers = (site["worker-b1"], site["worker-b2"])
+            return [backups.container(each, name) for each in workers for name in ("web", "db")]
+
+        before = containers()
+        backup = site.take_away(site["server-b1"])
+        site.destroy(places("b", 8, 3))
+        restore(backup, places("c", 9, 3), "worker-b2")
+        assert containers() == before
+        expected = {"server-c3": {"zone": "east"}, "worker-b2": {"disk": "fast"}}
+        assert backups.labels(site["server-c1"]) == expected
+
+
+DRIVER = "/usr/local/bin/restore_driver"
+POWER_CUTS = ("restore Consul's data", "restore the Swarm")
+
+
+def drive(machine: Machine, *power_cuts: str) -> None:
+    cluster.install_driver(machine, DRIVER)
+    drop_in = f"/etc/systemd/system/{paths.RESTORE_UNIT}.d/driver.conf"
+    machine.write(drop_in, f"[Service]\nExecStart=\nExecStart={DRIVER}\n")
+    machine.write("/root/power", "\n".join(power_cuts))
+
+
+def wait_stopped(machine: Machine) -> None:
+    def is_stopped() -> bool | Waiting:
+        with contextlib.suppress(LabError):
+            if cluster.inside(machine, "/run/stopped").exists():
+                return True
+        return Waiting(cluster.status(machine).get("sentence"))
+
+    wait_until(is_stopped, 180, "the change after which the power goes")
+
+
+def test_killed_after_every_change_under_the_old_names(lab: Lab, tmp_path: Path) -> None:
+    """One worker survives, and one is replaced. The backup is older than the last service."""
+    with sites.site(lab, tmp_path) as site:
+        site.begin(places("k", 10, 1, 2))
+        backups.deploy(site["server-k1"], "worker-k2")
+        backups.wait_stack(site.machines.values(), "worker-k2")
+        backup = site.take_away(site["server-k1"])
+        survivor = site["worker-k1"]
+        before = backups.container(survivor, "web")
+        later = f"--name shop_later --mode global --no-resolve-image {cluster.BOX_IMAGE} sleep 9999"
+        site["server-k1"].sh(f"docker service create -q --stop-signal KILL {later}", timeout_s=60)
+        assert backups.container(survivor, "later")
+        site.destroy(["server-k1", "worker-k2"])
+
+        server, heir = site.to_restore(
+            backup, {"server-k1": "10.10.11.11", "worker-k2": "10.10.11.22"}
+        )
+        drive(server, *POWER_CUTS)
+        site.boot([server, heir])
+        for _ in POWER_CUTS:
+            wait_stopped(server)
+            server.kill()
+            server.boot()
+        cluster.wait_ready(site.machines.values())
+        backups.wait_stack(site.machines.values(), "worker-k2")
+        backups.wait_members(server, site.machines)
+        assert backups.container(survivor, "web") == before
+        assert not backups.container(survivor, "later")
+        assert "failed" not in survivor.sh("nodeagent consul members")
+        changes = server.read("/root/changes").splitlines()
+        print(*changes, sep="\n")
+        assert {*POWER_CUTS, "tell all nodes that the cluster is back"} < set(changes)
+        assert [each for each in changes if each.startswith("give worker-k2 the labels")]
+
+        # The spec names the backup for ever, and a server that has run does not go back to it.
+        server.sh("echo new | docker secret create newer -")
+        server.reboot()
+        cluster.wait_ready(site.machines.values())
+        assert "newer" in server.sh("docker secret ls")
+        assert "restore" not in server.sh("nodeagent user-data --role server").split("node.yaml")[1]
+
+
+def test_a_server_that_is_away_half_way_is_outrun(lab: Lab, tmp_path: Path) -> None:
+    """It comes back with a Swarm of the same id and a log of its own, and has to give that up."""
+    with sites.site(lab, tmp_path) as site:
+        backup = KEPT / "format-1.backup"
+        shutil.copyfile(KEPT / "secrets.json", tmp_path / "secrets.json")
+        (tmp_path / "secrets.json").chmod(0o600)
+        machines = site.to_restore(backup, places("o", 12, 3))
+        for machine in machines:
+            drive(machine, "restore the Swarm")
+        site.boot(machines)
+
+        def stopped() -> Machine | Waiting:
+            found = [each for each in machines if cluster.inside(each, "/run/stopped").exists()]
+            return found[0] if found else Waiting([cluster.status(each) for each in machines])
+
+        first = wait_until(stopped, 180, "a server to restore the Swarm")
+        others = [machine for machine in machines if machine is not first]
+        for machine in machines:
+            machine.write("/root/power", "")
+        first.kill()
+        cluster.wait_ready(others)
+        first.boot()
+        cluster.wait_ready(machines)
+        managers = first.sh("docker node ls -f role=manager --format {{.ManagerStatus}}")
+        assert sorted(managers.split()) == ["Leader", "Reachable", "Reachable"]
+        backups.wait_said(first, "nodeagent status --cluster", "labels of worker-z1 (disk=fast)")
+        assert "another server has restored it" in first.read("/root/changes")
+
+
+def as_if_older(path: Path, days: int) -> None:
+    """A stand-in for days that pass: the Swarm's gossip had other keys then."""
+    tools = LocalBackupTools()
+    key = contents.key_of(cluster.server_secrets(), LocalPki())
+    backup = contents.read(tools, path, key)
+    assert backup.store is not None
+    place = (5, backup.store.swarm_id.encode())
+    fields = list(protobuf.fields(backup.store.objects[place]))
+    for position, (number, value) in enumerate(fields):
+        if number == 5 and isinstance(value, bytes):  # subsystem, algorithm, key, clock
+            older = dict(protobuf.fields(value)) | {3: os.urandom(16)}
+            older[4] = protobuf.number(value, 4) - 100
+            fields[position] = (number, protobuf.message(*older.items()))
+    backup.store.objects[place] = protobuf.message(*fields)
+    manifest = replace(backup.manifest, taken_at=backup.manifest.taken_at - days * 86400)
+    tools.write_backup(path, "demo", key, replace(backup, manifest=manifest).parts(), path / "none")
+
+
+def test_an_old_backup_with_keys_that_the_owner_has_not(lab: Lab, tmp_path: Path) -> None:
+    """And the old server is still alive at first; and a worker has come since."""
+    with sites.site(lab, tmp_path) as site:
+        site.begin(places("p", 17, 1, 1))
+        old, survivor = site["server-p1"], site["worker-p1"]
+        backups.deploy(old, "worker-p1")
+        backups.wait_stack(site.machines.values(), "worker-p1")
+        old.sh("nodeagent secrets rotate gossip", timeout_s=240)
+        backup = site.take_away(old)
+        as_if_older(backup, days=2)
+        (tmp_path / "worker.yaml").write_text(old.sh("nodeagent user-data --role worker"))
+        [latecomer] = site.make({"worker-p2": "10.10.17.22"})
+        site.boot([latecomer])
+        backups.wait_stack(site.machines.values(), "worker-p1")
+        before = backups.container(survivor, "web")
+
+        [new] = site.to_restore(backup, places("q", 18, 1))
+        site.boot([new])
+        backups.wait_said(new, "nodeagent status", "still has a manager, at 10.10.17.11")
+        assert "BROKEN" in new.sh("nodeagent diagnose", check=False, timeout_s=60)
+        site.destroy(["server-p1"])
+        cluster.wait_ready([new])
+        backups.wait_said(latecomer, "nodeagent status", f"rm {paths.NODE_TOKEN}")
+        latecomer.sh(f"rm {paths.NODE_TOKEN}")
+        backups.wait_members(new, site.machines)
+        backups.wait_stack(site.machines.values(), "worker-p1")
+        assert backups.container(survivor, "web") != before

@@ -1,0 +1,50 @@
+"""Whatever happens in whatever order for minutes, or an hour: all is well afterwards."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.lab import five
+from tests.lab.lab import Lab, Machine
+from tests.lab.soak import ON_THE_HOST, Client, Soak, serve, wait_serving
+
+SECONDS = float(os.environ.get("NODEAGENT_SOAK_S", "600"))
+SEED = int(os.environ.get("NODEAGENT_SOAK_SEED", time.strftime("%Y%m%d")))
+AFTERWARDS_S = 300
+
+
+@pytest.fixture(scope="module")
+def machines(lab: Lab) -> Iterator[list[Machine]]:
+    try:
+        made = five.make(lab)
+        serve(lab, made, ON_THE_HOST)
+        yield made
+    finally:
+        for name in five.NODES:
+            if machine := lab.machines().get(name):
+                machine.destroy()
+
+
+def test_nothing_is_lost_in_a_soak(lab: Lab, machines: list[Machine], tmp_path: Path) -> None:
+    before = five.wait_whole(machines)
+    story = five.Story()
+    story.tell(f"NODEAGENT_SOAK_SEED={SEED} NODEAGENT_SOAK_S={SECONDS:g}")
+    soak = Soak(machines, random.Random(SEED), story.tell)
+    with Client(lab, machines, tmp_path / "end", SECONDS * 2 + 600) as client:
+        soak.run(SECONDS)
+        story.tell("the end; now all is to be well again")
+        assert five.wait_whole(machines, AFTERWARDS_S) == before
+        wait_serving(lab, machines)
+        for machine in machines:
+            running = machine.sh("docker ps --format '{{.Names}}'").split()
+            assert len(running) == 1, (machine.name, running)
+        story.tell("all is well")
+    print(f"{soak.count} events in {SECONDS:g} s; the client: {client.tell(story.began)}")
+    assert client.said["asked"] > SECONDS
+    assert client.said["turned"] > 0, "nobody was ever away for the client: the test sees nothing"

@@ -1,0 +1,18 @@
+"""A cluster for the files that need just any."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lab import cluster
+from tests.lab.lab import Lab, Machine
+
+
+@pytest.fixture(scope="module")
+def four(lab: Lab) -> Iterator[list[Machine]]:
+    """Three servers and a worker from user-data alone, ready."""
+    places = {**cluster.SERVERS, **cluster.WORKERS}
+    with cluster.ready(cluster.make(lab, cluster.cluster_file(lab), places)) as machines:
+        yield machines

@@ -1,0 +1,259 @@
+"""`diagnose` compares a node with itself when it was well, and its advice takes the change back.
+
+The troubles are those of public reports, made again. Each advice is followed to the letter, twice.
+A disk that is away at a boot is in test_data_disk.py, damages by a generator in
+test_owners_damages.py.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from tests.lab import cluster
+from tests.lab.diagnosis import be_well, finding_with, paused, remember
+from tests.lab.faults.engine import merged
+from tests.lab.host import run, wait_until
+from tests.lab.images import BOX_IMAGE
+from tests.lab.lab import Lab, Machine
+from tests.lab.troubles import (
+    CONTAINERS,
+    HOOK,
+    IN_THE_GATE,
+    KEYRING,
+    TROUBLES,
+    Trouble,
+    assert_named_and_taken_back,
+    follow,
+    furnish,
+)
+
+PLACES = {"server-w1": "10.10.6.81", "worker-w1": "10.10.6.82"}
+RESTART_ENGINE = "systemctl reset-failed docker; systemctl restart docker"
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("source")
+
+
+@pytest.fixture(scope="module")
+def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
+    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-w1"]])
+    try:
+        with cluster.ready(cluster.make(lab, file, PLACES)) as machines:
+            furnish(machines, source)
+            yield machines
+    finally:
+        lab.dns()
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [each for each in TROUBLES if each.name not in IN_THE_GATE],
+    ids=lambda trouble: trouble.name,
+)
+def test_the_change_is_named_and_taken_back(pair: list[Machine], trouble: Trouble) -> None:
+    assert_named_and_taken_back(pair[1], trouble)
+
+
+def test_moby_15757_a_log_driver_whose_listener_is_gone(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    worker.sh("systemd-run -q --unit=fluentd python3 -m http.server 24224")
+    options = "{'log-driver': 'fluentd', 'log-opts': {}}"
+    worker.sh(
+        f"cp -a {paths.DAEMON_JSON} /root/; {merged(options)}; {RESTART_ENGINE}", timeout_s=90
+    )
+    try:
+        remember(worker)
+        worker.sh(f"systemctl stop fluentd; {RESTART_ENGINE}", timeout_s=90)
+        finding = finding_with(worker, "use.logs", "fluentd", "24224", "refused")
+        assert finding["fix"] == ["systemctl start fluentd.service"]
+    finally:
+        worker.sh(f"cp -a /root/daemon.json {paths.DAEMON_JSON}; {RESTART_ENGINE}", timeout_s=90)
+
+
+def test_caprover_619_a_drained_node_is_said_on_both(pair: list[Machine]) -> None:
+    server, worker = pair
+    for machine in pair:
+        remember(machine)
+    server.sh(f"docker node update --availability drain {worker.name}")
+    finding_with(worker, "use.aside", f"node {worker.name} gets no tasks", "drained", "since 20")
+    follow(server, finding_with(server, "use.tasks", "pinned runs 0 of 1", "drained"))
+    be_well(worker, 60)
+
+
+def test_a_worker_says_that_its_service_finds_no_node(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    server.sh("docker service update --detach --constraint-add node.labels.disk==ssd pinned")
+    try:
+        words = ("pinned does not run on this node", "no suitable node", "node.labels.disk==ssd")
+        finding_with(worker, "use.tasks", *words)
+    finally:
+        server.sh("docker service update --detach --constraint-rm node.labels.disk==ssd pinned")
+    be_well(worker, 90)
+
+
+def test_a_worker_names_a_service_whose_tasks_it_rejects(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    update = "docker service update --detach --no-resolve-image --restart-delay 1s pinned --image"
+    server.sh(f"{update} lab.invalid/gone:2")
+    try:
+        listed = "docker ps -aq --filter name=pinned | xargs -r docker rm"
+        wait_until(lambda: not worker.sh(f"{listed} 2>&1", check=False), 60, "no container of it")
+        finding_with(worker, "use.tasks", "service pinned does not run", "lab.invalid/gone:2")
+    finally:
+        server.sh(f"{update} {BOX_IMAGE}")
+    be_well(worker, 90)
+
+
+def test_a_hook_is_tried_apart_and_is_not_blamed_for_that(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    hooks = ("touch /tmp/hooked", "touch /etc/hooked", "systemctl stop docker")
+    listed = " ".join(f'"{hook}";' for hook in hooks)
+    worker.sh(f"echo 'APT::Update::Post-Invoke {{{listed}}};' >{HOOK}")
+    try:
+        be_well(worker, 30)
+        worker.sh("test ! -e /tmp/hooked && test ! -e /etc/hooked && systemctl is-active docker")
+    finally:
+        worker.sh(f"rm {HOOK}")
+
+
+def test_pi_hole_1891_a_container_that_wants_port_53(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    start = "docker rm -f hole; docker run -d --name hole --restart always -p {} " + BOX_IMAGE
+    worker.sh(f"{start.format('53:53/udp')} sleep 9999", check=False)
+    finding = finding_with(worker, "use.containers", "hole does not start", "169.254.53.53:53")
+    assert "-p ADDRESS:53:53/udp" in finding["evidence"][-1]
+    worker.sh(f"{start.format(f'{worker.address}:53:53/udp')} sleep 9999")
+    be_well(worker, 60)
+    worker.sh("docker rm -f hole")
+
+
+def test_moby_27343_a_log_that_was_deleted_and_is_still_open(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    talk = f"sh -c 'yes {'x' * 999} | head -c 30000000; sleep 9999'"
+    id_ = worker.sh(f"docker run -d --name talker --log-opt max-size=1g {BOX_IMAGE} {talk}").strip()
+    log = f"{CONTAINERS}/{id_}/{id_}-json.log"
+    worker.sh(f"until [ $(stat -c %s {log}) -gt 32000000 ]; do sleep 0.1; done; rm {log}")
+    follow(worker, finding_with(worker, "host.disk.space", "deleted", "dockerd"))
+    assert worker.sh("docker inspect -f '{{.State.Status}}' talker") == "running"
+    worker.sh("docker rm -f talker")
+
+
+def test_what_is_meant_is_a_note_that_is_always_shown(pair: list[Machine]) -> None:
+    worker = pair[1]
+    remember(worker)
+    worker.sh("docker stop -t 0 web")
+    finding_with(worker, "use.aside", "--remember")
+    worker.sh("nodeagent changes --remember", timeout_s=120)
+    printed = worker.sh("nodeagent diagnose")
+    assert printed.startswith("OK ")
+    assert "container web was stopped by hand at 20" in printed
+    worker.sh("docker start web")
+
+
+def test_a_node_that_was_never_well_is_compared_with_a_sibling(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    server.sh("nodeagent picture", timeout_s=120)  # it passes the worker's sketch on
+    file = cluster.cluster_file(server.lab, servers=1, join=[server.address])
+    [new] = cluster.make(server.lab, file, {"worker-w2": "10.10.6.83"})
+    new.write("/etc/apt/sources.list", worker.read("/etc/apt/sources.list"))
+    (new.root / KEYRING[1:]).write_bytes((worker.root / KEYRING[1:]).read_bytes())
+    new.write("/etc/apt/apt.conf.d/proxy", 'Acquire::http::Proxy "http://10.10.0.1:3128";\n')
+    with cluster.ready([new]):
+        words = ("3128", f"unlike on {worker.name}, which is well: /etc/apt/apt.conf.d/proxy")
+        finding = finding_with(new, "use.packages", *words)
+        assert finding["fix"] == ["apt-get update"], "nothing of another node's is advised"
+        new.write("/root/sketch", worker.sh("nodeagent changes --sketch"))
+        new.sh(f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}")
+        assert "/etc/apt/apt.conf.d/proxy is new" in new.sh("nodeagent changes --like /root/sketch")
+        new.sh(f"systemctl start {paths.AGENT_UNIT}; nodeagent leave", timeout_s=240)
+
+
+KINDS = {
+    "rule": "iptables -I INPUT -p tcp --dport 9 -m comment --comment 'a $(reboot) b' -j DROP",
+    "rule-gone": "iptables -D INPUT -p udp --dport 9 -j ACCEPT",
+    "policy": "iptables -t mangle -P FORWARD DROP",
+    "route": "ip route add blackhole 192.0.2.0/24",
+    "route-gone": "ip route del default",
+    "routing-rule": "ip rule add to 192.0.2.1 prohibit",
+    "address": "ip address add 192.0.2.1/32 dev host0",
+    "neighbour": "ip neighbour add 10.10.9.9 lladdr 02:00:00:00:00:09 dev host0",
+    "link": "ip link set docker0 mtu 1300",
+    "sysctl": "sysctl -qw 'net.ipv4.ip_local_port_range=40000 50000'",
+    "mount": "mount -o remount,noexec,ro /srv/data",
+    "resolver": "resolvectl dns host0 10.10.9.9; resolvectl domain host0 example.org",
+    "unit": "systemctl stop systemd-logind",
+    "port": "systemd-run -q -u web python3 -m http.server 81; until curl -s 0:81; do :; done",
+    "limit": "docker update --pids-limit 99 web",
+    "file-edited": "echo '10.10.9.9 a' >>/etc/hosts",
+    "file-gone": "rm /etc/nsswitch.conf",
+    "file-mode": "chmod 600 /etc/hosts; chown nobody /etc/hosts",
+    "link-replaced": "cp --remove-destination $(readlink -f /etc/resolv.conf) /etc/resolv.conf",
+}
+
+
+def test_each_kind_of_change_is_taken_back_by_its_commands(pair: list[Machine]) -> None:
+    worker = pair[1]
+    worker.sh("iptables -A INPUT -p udp --dport 9 -j ACCEPT; docker update --pids-limit 999 web")
+    remember(worker)
+
+    def changes() -> list[dict[str, Any]]:
+        bundle = worker.sh("nodeagent diagnose --bundle - --only run", check=False, timeout_s=60)
+        return list(json.loads(bundle)["facts"]["sources"]["changes"]["since"])
+
+    with paused(worker):
+        for kind, script in KINDS.items():
+            worker.sh(script)
+            commands = [command for change in changes() for command in change["take_back"]]
+            assert commands, kind
+            for command in commands * 2:
+                worker.sh(command, check=False)
+            assert worker.sh("nodeagent changes").count("\n") == 0, (kind, changes())
+    kept = worker.read(f"{paths.TAKEN_BACK}/etc/hosts.1")
+    assert kept == f"{worker.read('/etc/hosts')}10.10.9.9 a\n"
+
+
+def sign_with_an_expired_key(source: Path) -> Path:
+    """Write `InRelease` beside the source, and return the key.
+
+    It has expired before it signs: Debian 13's apt takes what a key has signed in its time.
+    """
+    with tempfile.TemporaryDirectory() as home:  # its name has to fit into that of a socket
+        gpg = ("gpg", "--batch", f"--homedir={home}")
+        then = (*gpg, "--faked-system-time=20200101T000000!")
+        try:
+            run(*then, "--passphrase=", "--quick-generate-key", "old", "ed25519", "sign", "never")
+            run(*gpg, f"--output={source}/InRelease", "--clearsign", source / "Debian/Release")
+            listed = run(*gpg, "--with-colons", "--list-keys").stdout
+            fingerprint = listed.partition("fpr:::::::::")[2].partition(":")[0]
+            later = "--faked-system-time=20200102T000000!"
+            run(*gpg, later, "--quick-set-expire", fingerprint, "1d")
+            run(*gpg, f"--output={source}/expired.gpg", "--export")
+        finally:
+            run("gpgconf", f"--homedir={home}", "--kill", "gpg-agent")
+    return source / "expired.gpg"
+
+
+def test_nvidia_docker_833_a_key_that_has_expired(pair: list[Machine], source: Path) -> None:
+    """Nothing has changed on the node, and nothing is said to have."""
+    worker = pair[1]
+    worker.sh(f"curl -sf {worker.lab.serve(sign_with_an_expired_key(source))} >>{KEYRING}")
+    remember(worker)
+    (source / "Debian/InRelease").write_bytes((source / "InRelease").read_bytes())
+    finding = finding_with(worker, "use.packages", "gets no updates", "xpired")
+    assert not [line for line in finding["evidence"] if line.startswith("changed")]

@@ -1,0 +1,346 @@
+"""The first finding of `diagnose` is the cause, on machines that are really broken."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.spec.engine_options import DRIVER_MTU
+from tests.lab import cluster, images
+from tests.lab.diagnosis import be_well, diagnose, paused
+from tests.lab.fault_table import BY_NAME, FAULTS, IN_THE_GATE, PLACES, assert_named_and_mend
+from tests.lab.faults import Fault
+from tests.lab.faults import engine as engine_faults
+from tests.lab.faults.host import CARD
+from tests.lab.host import Waiting, wait_until
+from tests.lab.lab import Lab, Machine
+
+OLD = {"server-c1": "10.10.6.12"}
+OTHERS = {"bookworm": "10.10.6.41", "sid": "10.10.6.42"}  # flavours, of a native Swarm
+LOOKS = 10
+TRIO = {f"server-t{number}": f"10.10.6.{30 + number}" for number in (1, 2, 3)}
+
+
+class Nodes:
+    """The machines for faults of one kind (Fault.on), made when the first one asks for them."""
+
+    def __init__(self, lab: Lab) -> None:
+        self._lab = lab
+        self._kind = ""
+        self._machines: list[Machine] = []
+        self._left_well: Machine | None = None  # by the last test
+
+    def all(self, kind: str) -> list[Machine]:
+        self._left_well = None
+        if kind != self._kind:
+            self.destroy()
+            self._machines = _make(self._lab, kind)
+            for machine in self._machines:
+                machine.boot()
+            cluster.wait_ready(self._machines, 400)
+            self._kind = kind
+        return self._machines
+
+    def well(self, kind: str) -> Machine:
+        """One on which `diagnose` finds nothing; it is not asked what it has just said."""
+        left_well = self._left_well
+        machines = self.all("pair" if kind in ("server", "worker") else kind)
+        machine = machines[1] if kind == "worker" else machines[0]
+        if machine is not left_well:
+            cluster.wait_ready([machine], 180)
+            be_well(machine, 180)
+        return machine
+
+    def leave_well(self, machine: Machine) -> None:
+        cluster.wait_ready([machine], 180)
+        be_well(machine, 180)
+        self._left_well = machine
+
+    def destroy(self) -> None:
+        self._kind = ""
+        while self._machines:
+            self._machines.pop().destroy()
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab) -> Iterator[Nodes]:
+    made = Nodes(lab)
+    yield made
+    made.destroy()
+
+
+def _make(lab: Lab, kind: str) -> list[Machine]:
+    if kind == "trio":
+        file = cluster.cluster_file(lab, join=list(TRIO.values()), cluster="three")
+        return cluster.make(lab, file, TRIO)
+    if kind == "classic":
+        archive = images.swarm_archive()
+        swarm = {
+            "mode": "classic",
+            "image": images.SWARM_IMAGE,
+            "archive": lab.serve(archive, "swarm.tar"),
+            "sha256": cluster.digest(archive),
+        }
+        join = list(OLD.values())
+        file = cluster.cluster_file(lab, servers=1, join=join, cluster="old", swarm=swarm)
+        return cluster.make(lab, file, OLD, flavour="classic")
+    if kind in OTHERS:
+        address = OTHERS[kind]
+        file = cluster.cluster_file(lab, servers=1, join=[address], cluster=kind)
+        return cluster.make(lab, file, {f"server-{kind[:4]}": address}, flavour=kind)
+    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-d1"]])
+    return cluster.make(lab, file, PLACES)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [fault for fault in FAULTS if fault.name not in IN_THE_GATE],
+    ids=lambda fault: fault.name,
+)
+def test_the_first_finding_is_the_cause(nodes: Nodes, fault: Fault) -> None:
+    machine = nodes.well(fault.on)
+    assert_named_and_mend(machine, fault)
+    if fault.on == "worker":  # one that has joined again is listed twice for a while
+        server, _ = nodes.all("pair")
+        wait_until(lambda: len(server.sh("docker node ls -q").split()) == 2, 180, "two entries")
+    nodes.leave_well(machine)
+
+
+# The first is to be blamed first, and the second is none of its consequences.
+PAIRS = (
+    ("disk-full", "daemon-json-trailing-comma"),
+    ("machine-id-emptied", "consul-stopped"),
+    ("clock-behind-its-files", "secrets-readable"),
+    ("resolv-conf-dangling", "docker-masked"),
+    ("ip-forward-off", "consul-certificate-expired"),
+    ("docker-stopped", "consul-token-wrong"),
+    ("consul-program-gone", "daemon-json-misspelt"),
+    ("consul-sigstop", "engine-bridge-deleted"),
+    ("consul-config-gone", "secrets-readable"),
+    ("daemon-json-hosts-twice", "secrets-readable"),
+)
+
+
+@pytest.mark.parametrize("pair", PAIRS, ids="+".join)
+def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]) -> None:
+    both = [BY_NAME[name] for name in pair]
+    machine = nodes.well(both[0].on)
+
+    def found() -> bool | Waiting:
+        said = diagnose(machine, "--all")[1]
+        open_ = {row["id"] for row in said["checks"] if row["status"] in ("fail", "warn")}
+        is_right = said["verdict"]["check"] == both[0].check
+        return (is_right and both[1].check in open_) or Waiting([said["verdict"], sorted(open_)])
+
+    with paused(machine):
+        try:
+            for fault in both:
+                fault.inject(machine)
+            wait_until(found, 60, f"both of {pair}")
+        finally:
+            # The advice for Consul's files ends the pause, and the agent would mend the other, too.
+            for fault in both if both[1].check == "consul.acl" else reversed(both):
+                fault.mend(machine)
+    cluster.wait_ready([machine], 180)
+
+
+def test_an_engine_that_is_restarted_is_never_blamed(nodes: Nodes) -> None:
+    machine = nodes.well("server")
+    for _ in range(LOOKS):
+        machine.sh("systemctl reset-failed docker; systemctl restart --no-block docker")
+        code, said = diagnose(machine)
+        assert (code, said["verdict"]["outcome"]) in ((0, "ok"), (0, "converging")), said["verdict"]
+
+
+def test_a_node_on_its_way_up_is_not_blamed(nodes: Nodes) -> None:
+    machine = nodes.well("server")
+    machine.reboot()
+    seen = []
+    end = time.monotonic() + 180
+    while (said := diagnose(machine)[1])["verdict"]["outcome"] != "ok":
+        assert said["verdict"]["outcome"] == "converging", [said["verdict"], said["unknown"]]
+        seen.append(said["verdict"]["sentence"])
+        assert time.monotonic() < end, seen[-1]
+    assert seen, "it was never seen on its way"
+
+
+@pytest.mark.parametrize("name", ["docker-masked", "disk-full", "daemon-json-cut-off"])
+def test_what_is_certain_is_said_at_once_though_the_agent_was_just_started(
+    nodes: Nodes, name: str
+) -> None:
+    """People restart the agent first, and then ask."""
+    fault = BY_NAME[name]
+    machine = nodes.well(fault.on)
+    try:
+        fault.inject(machine)
+        machine.run("systemctl", "restart", paths.AGENT_UNIT)
+        said = diagnose(machine)[1]["verdict"]
+    finally:
+        fault.mend(machine)
+    assert (said["outcome"], said["check"]) == ("fail", fault.check), said
+    cluster.wait_ready([machine], 180)
+
+
+@dataclass(frozen=True)
+class Unforeseen:
+    """A fault for which no check was written, and a word of the evidence there is for it."""
+
+    name: str
+    inject: str
+    undo: str
+    evidence: str
+
+
+KEY = "nodeagent/demo/swarm/state"
+CONSUL_KV = (
+    f'curl -sf -H "X-Consul-Token: $(jq -r .token {paths.CONSUL_TOKENS})" '
+    f"http://127.0.0.1:8500/v1/kv/{KEY}"
+)
+UNFORESEEN = (
+    Unforeseen(
+        "record-garbled",
+        f"{CONSUL_KV}?raw > /root/record; {CONSUL_KV} -X PUT -d garbage",
+        f"{CONSUL_KV} -X PUT --data-binary @/root/record",
+        KEY,
+    ),
+    Unforeseen(
+        "program-gone",
+        "mv /usr/bin/busctl /root/",
+        "mv /root/busctl /usr/bin/",
+        "busctl",
+    ),
+    Unforeseen(
+        "secrets-garbled",
+        f"cp -p {paths.SECRETS} /root/; echo '{{}}' > {paths.SECRETS}",
+        f"cp -p /root/{paths.SECRETS.name} {paths.SECRETS}",
+        str(paths.SECRETS),
+    ),
+    Unforeseen(
+        "identity-garbled",
+        f"cp -p {paths.IDENTITY} /root/; echo garbage > {paths.IDENTITY}",
+        f"cp -p /root/{paths.IDENTITY.name} {paths.IDENTITY}",
+        "does not name the machine that it belongs to",
+    ),
+)
+
+
+@pytest.mark.parametrize("fault", UNFORESEEN, ids=lambda fault: fault.name)
+def test_what_nobody_foresaw_is_not_taken_for_something_else(
+    nodes: Nodes, fault: Unforeseen
+) -> None:
+    """Until the agent is stuck nothing is blamed, and then what it says itself is the evidence."""
+    machine = nodes.well("server")
+
+    def told() -> dict[str, Any] | Waiting:
+        said = diagnose(machine)[1]
+        found = said["verdict"]
+        if found["outcome"] in ("ok", "converging", "incomplete"):
+            return Waiting(found)
+        assert found["check"] == "ag.status", found
+        return said
+
+    machine.sh(fault.inject)
+    try:
+        said = wait_until(told, 300, "it to say that something is wrong")
+        print(f"\n{fault.name}: {said['verdict']['sentence']}")
+        [finding] = [row for row in said["checks"] if row["id"] == "ag.status"]
+        assert fault.evidence in json.dumps(finding)
+    finally:
+        machine.sh(fault.undo)
+    cluster.wait_ready([machine], 180)
+
+
+BELOW = 1450  # bytes that the network below the overlay networks carries, as OpenStack's does
+NARROW = f"""
+ip link set {CARD} mtu {BELOW}
+iptables -t raw -I PREROUTING -p udp --dport 4789 -m length --length {BELOW + 1}: -j DROP
+"""
+WIDE = f"""
+ip link set {CARD} mtu 1500
+iptables -t raw -D PREROUTING -p udp --dport 4789 -m length --length {BELOW + 1}: -j DROP
+"""
+STATED = f"{{'default-network-opts': {{'overlay': {{'{DRIVER_MTU}': '{BELOW}'}}}}}}"
+
+
+@pytest.fixture
+def narrow(nodes: Nodes) -> Iterator[list[Machine]]:
+    """A server and a worker on a network that carries smaller packets than usual."""
+    machines = nodes.all("pair")
+    cluster.wait_ready(machines, 180)
+    be_well(machines[0], 180)
+    for machine in machines:
+        machine.sh(NARROW)
+    try:
+        yield machines
+    finally:
+        for machine in machines:
+            machine.sh(WIDE)
+
+
+def full_size_answers(server: Machine, network: str) -> tuple[int, int]:
+    """Return how big a packet of an overlay network is, and how many come back of three such.
+
+    Each is the first one of its container: the kernel learns of the ones that are lost.
+    """
+    service = "docker service create --quiet --detach=false --endpoint-mode dnsrr --network"
+    run = f"{images.BOX_IMAGE} sleep 9999"
+    server.sh(
+        f"{service} {network} --name far --constraint node.role==worker {run}; "
+        f"{service} {network} --name near --constraint node.role==manager --replicas 3 {run}",
+        timeout_s=120,
+    )
+    near = server.sh("docker ps -q --filter label=com.docker.swarm.service.name=near").split()
+    size = int(server.sh(f"docker exec {near[0]} cat /sys/class/net/eth0/mtu"))
+    answers = 0
+    for container in near:
+        ping = f"docker exec {container} ping -c 1 -W 2 -s {size - 28} far"
+        answers += server.run("sh", "-c", ping, check=False).returncode == 0
+    server.sh("docker service rm near far")
+    return size, answers
+
+
+def test_the_advised_overlay_network_carries_answers_of_full_size(narrow: list[Machine]) -> None:
+    server, _ = narrow
+    for machine in narrow:
+        engine_faults.load(machine)
+    server.sh("nodeagent changes --remember", timeout_s=120)  # else the advice is to take it back
+    [row] = [row for row in diagnose(server)[1]["checks"] if row["id"] == "host.net.mtu"]
+    assert f"{BELOW} bytes, and overlay networks send 1500" in row["cause"]
+    [advice] = row["fix"]
+    server.sh(f"{advice.replace('NAME', 'advised')}; docker network create -d overlay usual")
+    try:
+        assert full_size_answers(server, "usual") == (1450, 0)
+        assert full_size_answers(server, "advised") == (BELOW - 50, 3)
+    finally:
+        server.sh("until docker network rm advised usual; do sleep 0.5; done", timeout_s=60)
+
+
+def test_an_overlay_network_that_is_told_of_the_one_below_is_well(narrow: list[Machine]) -> None:
+    """The network `ingress`, through which `--deep` pings, takes that from daemon.json, too."""
+    restart = "systemctl restart docker.service"
+    kept, file = engine_faults.KEPT, engine_faults.FILE
+    for machine in narrow:
+        machine.sh(f"cp -a {file} {kept}; {engine_faults.merged(STATED)}; {restart}", timeout_s=90)
+    try:
+        cluster.wait_ready(narrow, 180)
+        be_well(narrow[0], 180, "--deep")
+    finally:
+        for machine in narrow:
+            machine.sh(f"cp -a {kept} {file}; {restart}", timeout_s=90)
+        cluster.wait_ready(narrow, 180)
+
+
+@pytest.mark.parametrize("kind", ["server", "worker", "classic", *OTHERS])
+def test_a_healthy_node_is_well_each_time(nodes: Nodes, kind: str) -> None:
+    machine = nodes.well(kind)
+    for is_paused in (False, True):
+        with paused(machine, really=is_paused):
+            for _ in range(LOOKS // 2):
+                code, said = diagnose(machine)
+                assert (code, said["verdict"]["outcome"]) == (0, "ok"), said["verdict"]

@@ -1,0 +1,1 @@
+"""The pages, examples and builds, done as they are printed; and the lab itself."""

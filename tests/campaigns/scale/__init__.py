@@ -1,0 +1,1 @@
+"""Many workers, many containers, large images, and a worker that floods its servers."""

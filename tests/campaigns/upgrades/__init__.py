@@ -1,0 +1,1 @@
+"""Updates, upgrades, drains and adoptions under load, with their failures."""

@@ -1,0 +1,242 @@
+"""Swarms that were made by hand are taken over while they run, and given back."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.operations import userdata
+from tests.lab import backups, cluster, images, pages, traffic
+from tests.lab.handmade import (
+    WATCHER,
+    Handmade,
+    assert_well,
+    assert_without_nodeagent,
+    command,
+    handmade,
+    name_consul,
+    swarm_of,
+    wait_swarm,
+)
+from tests.lab.lab import Lab
+
+MANAGERS = {"alder": "10.10.9.11", "birch": "10.10.9.12", "cedar": "10.10.9.13"}
+WORKERS = {"daisy": "10.10.9.21", "elder": "10.10.9.22"}
+REPLICAS = {"one": 1, "five": 5}
+
+
+def test_one_manager_by_itself(lab: Lab, tmp_path: Path) -> None:
+    with handmade(lab, tmp_path) as made:
+        made.add("juniper", "10.10.9.51", ssh=False)
+        made.wait_engines()
+        machine = made["juniper"]
+        file = cluster.cluster_file(lab, servers=1, join=[machine.address])
+        for staged in userdata.files_of(cluster.user_data(file, "server"))[:2]:
+            machine.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
+        machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
+        adopt, options = pages.printed("moving.md", "adopt --spec").splitlines()
+        adopt = f"cd /root; {adopt.replace('nodeagent-….pyz', 'nodeagent.pyz')}"
+        assert "no member of a Swarm" in machine.sh(f"{adopt} 2>&1", check=False, timeout_s=120)
+
+        machine.sh(f"docker swarm init --advertise-addr={machine.address}; {WATCHER}", timeout_s=60)
+        traffic.wait_running(machine, {"watcher": 1})
+        swarm, containers, files = swarm_of(machine), made.containers(), made.files()
+        machine.sh(adopt, timeout_s=120)
+        cluster.wait_ready([machine])
+        assert_well(machine)
+        assert (made.containers(), made.files(), swarm_of(machine)) == (containers, files, swarm)
+        machine.sh(options, timeout_s=300)
+        assert made.files() != files
+        assert_well(machine)
+        machine.sh("nodeagent adopt --as-found", timeout_s=300)
+        assert made.files() == files
+        traffic.wait_running(machine, {"watcher": 1})
+        wait_swarm(machine, swarm)
+
+
+#: Stands before ssh. Of each command that changes something or waits, it kills the caller once
+#: before it and once after. The first installation on a machine ends when its files are there.
+KILLER = r"""#!/bin/bash
+case "$*" in *"tar -x"*|*"sha256sum --check"*|*"status --wait"*|*"user-data --role"*) ;;
+*) exec "$0.real" "$@" ;; esac
+what=$(echo "$*" | sed -E 's/ControlPath=\S+//; s/ .?[0-9]+.?$//' | md5sum | cut -c-9)
+mark="$(dirname "$0")/../killed/$what"
+mkdir "$mark-before" 2>/dev/null && kill -9 $PPID && exit
+if [[ $* = *"tar -x"* ]] && mkdir "$mark-half" 2>/dev/null; then
+    "$0.real" "${@/exec sh/exit; sh}"; kill -9 $PPID; exit
+fi
+"$0.real" "$@" || exit
+if mkdir "$mark-after" 2>/dev/null; then kill -9 $PPID; fi
+"""
+NAT = """
+for chain in PREROUTING OUTPUT; do
+    iptables -t nat -I $chain -d 198.51.100.42 -j DNAT --to-destination 10.10.9.42
+done
+"""
+
+
+def make_odd(made: Handmade) -> None:
+    """Two managers, one of them with a Consul and at another address; an Engine 20.10; and a
+    node that is gone.
+    """
+    made.add("fir", "10.10.9.41")
+    made.add("gum", "10.10.9.42")
+    made.add("hazel", "10.10.9.43", "bookworm")
+    made.add("ivy", "10.10.9.44", ssh=False)
+    made.wait_engines()
+    first = made["fir"]
+    first.sh(f"docker swarm init --advertise-addr={first.address}", timeout_s=60)
+    # As behind a provider's NAT: the others reach it at an address that it does not have.
+    made["gum"].sh(NAT)
+    for name in ("fir", "hazel"):
+        made[name].sh("ip route add 198.51.100.42 via 10.10.9.42")
+    options = "--advertise-addr=198.51.100.42 --data-path-addr=10.10.9.42"
+    made.join("gum", "fir", "manager", options)
+    for name in ("hazel", "ivy"):
+        made.join(name, "fir", "worker")
+    made["ivy"].sh("docker swarm leave", timeout_s=60)
+    made.machines.pop("ivy").destroy()
+    made["gum"].sh(
+        f"curl -sSf {made.lab.serve(images.consul_archive(), 'consul.tar')} | docker load\n"
+        "docker run -d --restart=always --network=host --entrypoint=consul "
+        f"{cluster.CONSUL_IMAGE} agent -dev -client=0.0.0.0 -bind=10.10.9.42",
+        timeout_s=120,
+    )
+    first.sh(WATCHER)
+    traffic.wait_running(first, {"watcher": 3})
+    backups.deploy(first, "hazel")
+    backups.wait_stack(made.machines.values(), "hazel")
+    backups.wait_said(made["gum"], "curl -s 127.0.0.1:8500/v1/status/leader", "10.10.9.42:8300")
+    backups.wait_said(first, "docker node ls", "ivy Down")
+    lines = "fir 10.10.9.41\ngum 10.10.9.42\nhazel 10.10.9.43\n"
+    (made.laptop.home / "machines.txt").write_text(lines, "utf-8")
+
+
+def test_what_people_have_killed_at_every_point_and_given_up(lab: Lab, tmp_path: Path) -> None:
+    with handmade(lab, tmp_path) as made:
+        make_odd(made)
+        name_consul(made)
+        first = made["fir"]
+        swarm, containers, files = swarm_of(first), made.containers(), made.files()
+        adopt = "nodeagent adopt demo machines.txt"
+        said = " ".join(made.laptop.must(f"{adopt} --plan").split())
+        for words in (
+            "ivy: left out, for it is down",
+            "Engine 20.10",
+            "the cluster's are 1000 higher",
+            "Two managers can spare none",
+            "gum stays at 198.51.100.42 in the Swarm",
+        ):
+            assert words in said
+
+        ssh = tmp_path / "bin/ssh"
+        ssh.rename(tmp_path / "bin/ssh.real")
+        ssh.write_text(KILLER, "utf-8")
+        ssh.chmod(0o755)
+        (tmp_path / "killed").mkdir()
+        while not cluster.status(first):  # given up with one server of two
+            assert made.laptop.type(f"{adopt}; exit").endswith("exit 137")
+        made.laptop.must(f"{adopt} --back")
+        assert_without_nodeagent(made)
+        assert (made.containers(), made.files(), swarm_of(first)) == (containers, files, swarm)
+
+        while not (said := made.laptop.type(f"{adopt}; exit")).endswith("exit 0"):
+            assert said.endswith("exit 137"), said
+            assert made.containers() == containers
+        print(len(list((tmp_path / "killed").iterdir())), "kills")
+        assert (made.containers(), made.files(), swarm_of(first)) == (containers, files, swarm)
+        assert len(first.sh("nodeagent consul members").splitlines()) == 1 + 3
+        assert "ivy" in first.sh("docker node ls")
+
+        made.laptop.must(f"{adopt} --options")
+        gum = made["gum"]
+        assert "10.10.9.41" in gum.sh("getent hosts fir.node.nodeagent")
+        backups.wait_stack(made.machines.values(), "hazel")
+        first.sh("docker node rm ivy")
+        assert_well(gum)
+        assert len(json.loads(gum.sh("curl -s 127.0.0.1:8500/v1/agent/members"))) == 1
+
+        user_data = (tmp_path / "demo/worker.yaml").read_text("utf-8")
+        newcomer = lab.machine("worker-new", address="10.10.9.45", user_data=user_data)
+        with cluster.ready([newcomer]):
+            assert cluster.swarm_nodes(first)["worker-new"]["Status"] == "Ready"
+            newcomer.sh("nodeagent leave", timeout_s=120)
+        made.laptop.must(f"{adopt} --back")
+        assert_without_nodeagent(made)
+        assert made.files() == files
+        wait_swarm(first, swarm)
+        traffic.wait_running(first, {"watcher": 3})
+
+
+def make_five(made: Handmade) -> None:
+    """Three managers that also work, two workers, and a client that we cannot log in to."""
+    for name, address in {**MANAGERS, **WORKERS}.items():
+        made.add(name, address)
+    made.add("asks", "10.10.9.30", ssh=False)
+    made.wait_engines()
+    first = made["alder"]
+    pool = "--default-addr-pool=10.77.0.0/16"
+    first.sh(f"docker swarm init --autolock {pool} --advertise-addr={first.address}", timeout_s=60)
+    for name in ("birch", "cedar"):
+        made.join(name, "alder", "manager", f"--advertise-addr={made[name].address}")
+    # One has been there before, drained and with a label, and has joined again.
+    made.join("elder", "alder", "worker")
+    first.sh("docker node update --availability=drain --label-add=old=yes elder")
+    made["elder"].sh("docker swarm leave", timeout_s=60)
+    for name in (*WORKERS, "asks"):
+        made.join(name, "alder", "worker")
+    traffic.make_network(first, made["asks"])
+    backups.deploy(first, "daisy")
+    first.sh(WATCHER)
+    backups.wait_stack(made.machines.values(), "daisy")
+    first.sh("docker node update --availability=pause asks")
+    for name, replicas in REPLICAS.items():
+        traffic.create(first, name, replicas=replicas)
+    traffic.start_client(made["asks"], *REPLICAS)
+
+
+def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Path) -> None:
+    with handmade(lab, tmp_path) as made:
+        make_five(made)
+        name_consul(made)
+        first = made["alder"]
+        five = [made[name] for name in (*WORKERS, *MANAGERS)]
+        swarm, containers, files = swarm_of(first), made.containers(), made.files()
+
+        said = " ".join(made.laptop.must(command("--plan", first)).split())
+        assert "cedar at 10.10.9.13: to be a server" in said
+        assert "asks: left out, for it is not reached" in said
+        assert "The old entry of elder, which is down, will be removed." in said
+        assert "alder, birch, cedar, daisy, elder: dns, log-driver, log-opts" in said
+        assert_without_nodeagent(made)
+
+        with traffic.counting(made["asks"]) as answers:
+            made.laptop.must(command("", first))
+            print(made["daisy"].sh("nodeagent status"))
+            first.sh("nodeagent backup --now", timeout_s=120)
+            assert_well(made["daisy"])
+        print("adopted:", answers)
+        assert not answers.failed, answers.failed
+        assert (made.containers(), made.files(), swarm_of(first)) == (containers, files, swarm)
+
+        with traffic.counting(made["asks"]) as answers:
+            made.laptop.must(command("--options", first))
+        print("options:", answers)
+        assert not answers.failed, answers.failed
+        for machine in five:
+            options = json.loads(machine.read(str(paths.DAEMON_JSON)))
+            assert options.keys() == {"max-concurrent-downloads", "dns", "log-driver", "log-opts"}
+        backups.wait_stack(five, "daisy")
+        assert_well(made["daisy"])
+        wait_swarm(first, swarm)
+
+        for machine in five:
+            print(machine.sh("nodeagent reset --drop-secrets", timeout_s=400))
+        for name in MANAGERS:
+            assert cluster.swarm(made[name])["LocalNodeState"] == "active", name
+        backups.wait_stack(five, "daisy")
+        traffic.wait_running(first, {**REPLICAS, "watcher": 6})
+        wait_swarm(first, swarm)
+        assert made.files() == files
+        assert_without_nodeagent(made)

@@ -1,0 +1,158 @@
+"""Nodes are drained, shut down and taken away, and no client notices.
+
+Three servers and two workers have the services; a sixth machine has the client, and stays.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from tests.lab import cluster, metadata, repositories, sites, traffic
+from tests.lab.drains import Serving, come_back, no_request_lost
+from tests.lab.host import wait_until
+from tests.lab.lab import Lab, Machine
+from tests.lab.updates import wait_due, wait_stopped
+
+FIVE = {
+    "server-d1": "10.10.7.11",
+    "server-d2": "10.10.7.12",
+    "server-d3": "10.10.7.13",
+    "worker-d1": "10.10.7.21",
+    "worker-d2": "10.10.7.22",
+}
+REPLICAS = {"one": 1, "five": 5}
+CLIENT = {"worker-asks": "10.10.7.30"}
+
+
+@pytest.fixture(scope="module")
+def six(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serving]:
+    directory = tmp_path_factory.mktemp("owner")
+    metadata.serve(lab)
+    url = repositories.publish(lab, directory, repositories.SECURITY, "1")
+    keys: dict[str, Any] = {"updates": {"window": "never"}, "backups": {"every": "never"}}
+    with sites.site(lab, directory, machine="disposable", **keys) as site:
+        site.user_data(FIVE)
+        machines = site.make(FIVE)
+        for machine in machines:
+            repositories.use(machine, directory, url)
+            metadata.give_notice(machine, None)
+        site.keys.pop("updates")
+        site.keys.pop("machine")
+        site.user_data(FIVE)
+        site.boot([*machines, *site.make(CLIENT)])
+        cluster.wait_ready(site.machines.values(), 400)
+        made = Serving(site, REPLICAS)
+        made.begin()
+        yield made
+
+
+def shut_down(six: Serving, machine: Machine) -> None:
+    machine.power_off(timeout_s=150)
+    come_back(six, machine)
+
+
+def take_away(six: Serving, machine: Machine) -> None:
+    """A worker gets a provider's notice, and then loses its power. A server is made to leave."""
+    if machine.name.startswith("server"):
+        print(machine.sh("nodeagent leave", timeout_s=300))
+        machine.kill()
+        machine.boot()
+        machine.wait_booted()
+        machine.sh("systemctl enable --now --quiet nodeagent")
+        return
+    metadata.give_notice(machine, "terminate")
+    wait_until(lambda: not machine.sh("docker ps -q"), 120, "its tasks to end within the notice")
+    machine.kill()
+    metadata.give_notice(machine, None)
+    come_back(six, machine)
+
+
+def leader_and_worker(six: Serving, event: Callable[[Serving, Machine], None]) -> None:
+    """A server that does not lead has less to give up."""
+    with no_request_lost(six):
+        for machine in (six.leader(), six.site["worker-d2"]):
+            six.bring_tasks_to(machine)
+            event(six, machine)
+            six.settle()
+
+
+def test_a_plain_drain_loses_requests(six: Serving) -> None:
+    server = six.server()
+    [node] = traffic.tasks(server, "one").values()
+    with traffic.counting(six.client) as answers:
+        server.sh(f"docker node update --availability=drain {node}")
+        wait_until(lambda: {*traffic.tasks(server, "one").values()} - {node}, 120, "a new task")
+    server.sh(f"docker node update --availability=active {node}")
+    six.settle()
+    print("a plain drain:", answers)
+    assert any(line.startswith("one") for line in answers.failed)
+
+
+def test_the_leader_and_a_worker_are_shut_down(six: Serving) -> None:
+    leader_and_worker(six, shut_down)
+
+
+def test_the_leader_and_a_worker_are_taken_away(six: Serving) -> None:
+    leader_and_worker(six, take_away)
+
+
+def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(
+    lab: Lab, six: Serving
+) -> None:
+    server, first = six.server(), six.site["worker-d1"]  # whose turn is the first
+    six.bring_tasks_to(first)
+    tasks = {name: traffic.tasks(server, name) for name in REPLICAS}
+    specs = {name: traffic.inspect(server, name)["Spec"] for name in REPLICAS}
+    cluster.on_all(six.nodes, "touch /srv/one /srv/five")
+    repositories.publish(lab, six.site.directory, repositories.SECURITY, "1.5")
+    wait_due(server, six.nodes, repositories.KERNEL)
+    with traffic.counting(six.client) as answers:
+        server.run("nodeagent", "update", "--now")
+        wait_stopped(six.nodes, "worker-d1: ")
+        six.settle()
+        sentence = cluster.status(server)["sentence"]
+        print(sentence)
+        assert "cannot move: its new task fails" in sentence
+        assert "unhealthy" in sentence
+        # Here they are given up while they are still starting.
+        said = first.run("nodeagent", "drain", "--timeout=4", check=False, timeout_s=120)
+        print(said.stdout)
+        assert (said.returncode, "does not run after 4 s" in said.stdout) == (3, True)
+        said = first.run("nodeagent", "leave", check=False, timeout_s=120)
+        print(said.stdout)
+        assert (said.returncode, "nodeagent drain --force" in said.stdout) == (3, True)
+        six.settle()
+    assert not answers.failed, answers.failed
+    for name in REPLICAS:
+        assert traffic.tasks(server, name) == tasks[name]
+        assert traffic.inspect(server, name)["Spec"] == specs[name]
+    assert json.loads(first.read(str(paths.UPDATES)))["due"], "it was not updated"
+
+    print(first.sh("nodeagent drain --force", timeout_s=120))
+    assert not first.sh("docker ps -q")
+    cluster.on_all(six.nodes, "rm /srv/one /srv/five")
+    first.sh("nodeagent drain --back", timeout_s=60)
+    six.settle()
+
+
+def test_what_may_not_run_twice_or_elsewhere_ends_with_the_drain(six: Serving) -> None:
+    server = six.server()
+    traffic.create(server, "alone", options="")
+    [(task, node)] = traffic.tasks(server, "alone").items()
+    traffic.create(server, "pinned", f"{traffic.START_FIRST} --constraint=node.hostname=={node}")
+    version = traffic.inspect(server, "alone")["Version"]
+    said = server.sh(f"nodeagent drain {node}", timeout_s=180)
+    assert "pinned was not moved first: no other node suits it" in " ".join(said.split())
+    traffic.wait_running(server, {"alone": 1, "pinned": 0})
+    [new_task] = traffic.tasks(server, "alone")
+    assert new_task != task
+    assert traffic.inspect(server, "alone")["Version"] == version, "it was left to the Swarm"
+    server.sh(f"nodeagent drain --back {node}", timeout_s=60)
+    traffic.wait_running(server, {"pinned": 1})
+    server.sh("docker service rm alone pinned")
+    six.settle()

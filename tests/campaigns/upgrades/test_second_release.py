@@ -1,0 +1,66 @@
+"""A cluster of the second release brings itself to this one, with updates and services on."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from nodeagent import __version__
+from tests.lab import cluster, releases
+from tests.lab.discovery import passing, wait_listed
+from tests.lab.lab import Lab, Machine
+from tests.lab.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.release_updates import LONGEST_S, install_by_the_line, wait_one_build
+from tests.lab.soak import PORT, Client, serve
+from tests.lab.units import engine_pid, restarts_of
+from tests.lab.updates import wait_due
+
+NODES = {
+    "server-w1": "10.10.11.11",  # acts for the others, as the first by name
+    "server-w2": "10.10.11.12",
+    "server-w3": "10.10.11.13",
+    "worker-w1": "10.10.11.21",
+}
+OLD_VERSION = "0.1.0"  # as the second release calls itself
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab) -> Iterator[list[Machine]]:
+    """Nodes of the second release that are to take new ones, with a service on each."""
+    old = releases.of(releases.SECOND)
+    file = cluster.cluster_file(
+        lab,
+        join=cluster.servers_of(NODES),
+        agent=releases.source(lab, old),
+        updates={"window": "never", "packages": ["nodeagent"]},
+    )
+    with cluster.ready(cluster.make(lab, file, NODES)) as machines:
+        wait_listed_ready(machines[0], NODES)
+        serve(lab, machines)
+        yield machines
+
+
+def test_one_server_gets_it_by_hand_and_all_others_follow(
+    lab: Lab, nodes: list[Machine], tmp_path: Path
+) -> None:
+    """While a server of the old release gives the turns, and after it."""
+    assert {releases.version_on(machine) for machine in nodes} == {OLD_VERSION}
+    places = [f"{machine.address}:{PORT}" for machine in nodes]
+    wait_listed(nodes[0], passing("edge", *places), 90)
+    engines = {machine.name: (engine_pid(machine), restarts_of(machine)) for machine in nodes}
+    began = time.monotonic()
+    with Client(lab, nodes, tmp_path / "end", LONGEST_S) as client:
+        install_by_the_line(lab, nodes[1])
+
+        others = [machine for machine in nodes if machine is not nodes[1]]
+        wait_due(others[0], others, f"nodeagent {OLD_VERSION} to {__version__}")
+        nodes[0].run("nodeagent", "update", "--now")
+        wait_one_build(nodes)
+    print(f"\nthree nodes in {time.monotonic() - began:.0f} s; a client: {client.tell(began)}")
+    assert client.said["failed"] == client.said["turned"] == 0
+    assert {m.name: (engine_pid(m), restarts_of(m)) for m in nodes} == engines
+    assert_one_swarm(nodes)
+    wait_listed(nodes[0], passing("edge", *places), 90)

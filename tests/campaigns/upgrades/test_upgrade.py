@@ -1,0 +1,141 @@
+"""A running cluster takes a new release, node by node, and serves meanwhile."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from nodeagent import paths
+from tests.lab import cluster, releases
+from tests.lab.clones import clone
+from tests.lab.discovery import passing, wait_listed
+from tests.lab.elections import undisturbed
+from tests.lab.host import run
+from tests.lab.lab import Lab, Machine
+from tests.lab.looks import looking
+from tests.lab.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.soak import PORT, Client, serve
+from tests.lab.units import engine_pid, restarts_of
+
+PLACES = {
+    **{f"server-u{number}": f"10.10.9.{10 + number}" for number in (1, 2, 3)},
+    "worker-u1": "10.10.9.21",
+}
+
+
+@pytest.fixture(scope="module")
+def old() -> Path:
+    """The first release's self-contained file."""
+    return releases.of(releases.FIRST)
+
+
+def ask(release: Path, directory: Path, *words: str) -> str:
+    """What a release says on the operator's machine, who has his files in this directory."""
+    env = {**os.environ, "SHIV_ROOT": str(directory)}
+    return run(sys.executable, release, *words, cwd=directory, env=env).stdout
+
+
+@pytest.fixture(scope="module")
+def keys(old: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the cluster's secrets."""
+    directory = tmp_path_factory.mktemp("keys")
+    ask(old, directory, "secrets", "new", "secrets.json")
+    return directory
+
+
+def user_data(lab: Lab, release: Path, keys: Path, role: str) -> str:
+    """A release's own, by which machines get that release."""
+    agent = releases.source(lab, release)
+    data = cluster.cluster_file(lab, join=cluster.servers_of(PLACES), agent=agent)
+    (keys / "cluster.yaml").write_text(json.dumps(data))
+    words = ("user-data", "--role", role, "--secrets", "secrets.json", "cluster.yaml")
+    return ask(release, keys, *words)
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab, old: Path, keys: Path) -> Iterator[list[Machine]]:
+    """Three servers and a worker of the old release, with a service that answers on each."""
+    texts = {role: user_data(lab, old, keys, role) for role in ("server", "worker")}
+    machines = [
+        lab.machine(name, address=address, user_data=texts[name.partition("-")[0]])
+        for name, address in PLACES.items()
+    ]
+    with cluster.ready(machines):
+        wait_listed_ready(machines[0], PLACES)
+        serve(lab, machines)
+        yield machines
+
+
+@pytest.fixture(scope="module")
+def image(lab: Lab, nodes: list[Machine]) -> Iterator[Machine]:
+    """A machine that is off, from an image of the worker as the old release left it."""
+    made = clone(lab, nodes[-1], "worker-u2", "10.10.9.22")
+    (made.upper / "etc/machine-id").unlink()  # no image has one
+    yield made
+    made.destroy()
+
+
+@pytest.mark.usefixtures("image")
+def test_a_cluster_takes_a_new_release_node_by_node(
+    lab: Lab, nodes: list[Machine], tmp_path: Path
+) -> None:
+    engines = {machine.name: (engine_pid(machine), restarts_of(machine)) for machine in nodes}
+    began = time.monotonic()
+    with undisturbed(nodes), Client(lab, nodes, tmp_path / "end", 400) as client:
+        first, *others = nodes
+        releases.install(lab, first, cluster.release())
+        with looking([first]) as [looks]:
+            for machine in others:
+                releases.install(lab, machine, cluster.release())
+    print(f"\nfour nodes in {time.monotonic() - began:.0f} s; a client: {client.tell(began)}")
+    assert looks.outcomes["ok"] > 0
+    assert [sentence for sentence in looks.blamed if "BROKEN" in sentence] == []
+    assert client.said["failed"] == client.said["turned"] == 0
+    assert client.said["asked"] > 100
+    assert {m.name: (engine_pid(m), restarts_of(m)) for m in nodes} == engines
+    assert_one_swarm(nodes)
+    for machine in nodes:
+        assert machine.run("nodeagent", "apply", timeout_s=60).stdout.endswith("(0 changes made)\n")
+    places = [f"{machine.address}:{PORT}" for machine in nodes]
+    wait_listed(first, passing("edge", *places), 90)
+
+
+def test_an_image_with_the_old_releases_state_boots_with_the_new_one(
+    lab: Lab, nodes: list[Machine], keys: Path, image: Machine
+) -> None:
+    new = user_data(lab, cluster.release(), keys, "worker")
+    (image.upper / "var/lib/cloud/seed/nocloud/user-data").write_text(new)
+    image.boot()
+    cluster.wait_ready([image])
+    assert image.wait_cloud_init()["errors"] == []
+    assert cluster.digest(cluster.release())[:12] in image.read(str(paths.LAUNCHER))
+    assert_one_swarm([*nodes, image])
+    assert len(image.sh("ls /opt/nodeagent/lib").split()) == 2, "the previous release stays"
+
+
+def test_consul_leaves_the_system_engine_with_the_next_boot_and_can_go_back(
+    lab: Lab, nodes: list[Machine], old: Path
+) -> None:
+    """Until then nobody restarts it, for it may lead the cluster."""
+    system_engine = ("systemctl", "is-active", paths.SYSTEM_ENGINE_UNIT)
+    for machine in nodes:
+        assert machine.run(*system_engine).stdout == "active\n"
+        machine.reboot()
+        cluster.wait_ready(nodes)
+        assert cluster.consul_pid(machine)
+        assert machine.run(*system_engine, check=False).stdout == "inactive\n"
+    everybody = {*PLACES, "worker-u2"}
+    assert_one_swarm(nodes, everybody)
+    for machine in (nodes[0], nodes[-1]):
+        releases.install(lab, machine, old)
+        assert cluster.consul_pid(machine) == 0
+        assert machine.run(*system_engine).stdout == "active\n"
+        machine.reboot()
+        cluster.wait_ready(nodes)
+    assert_one_swarm(nodes, everybody)

@@ -1,0 +1,1 @@
+"""The same features on other Engines, firewalls, networks and ways of installation."""

@@ -1,0 +1,390 @@
+"""However nodeagent gets onto a machine, it runs there the same, and a way that fails says so."""
+
+from __future__ import annotations
+
+import configparser
+import json
+import re
+import shutil
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from nodeagent import __version__, paths
+from nodeagent.operations import userdata
+from nodeagent.spec import spec
+from tests.lab import cluster, host, images, repositories
+from tests.lab.flavours import flavour
+from tests.lab.installation import (
+    GO_ON,
+    HOLD_APT,
+    TOLD,
+    assert_nothing_is_installed,
+    booted,
+    engine_starts,
+    refused,
+    wait_for,
+)
+from tests.lab.lab import Lab, Machine
+
+UNITS = sorted(path.name for path in (cluster.PROJECT / "systemd").iterdir())
+# What a machine has of its own, and an image made of it must not have (see cloud-init clean).
+OF_THE_MACHINE = (
+    "etc/machine-id",
+    "etc/hostname",
+    "etc/ssh/ssh_host_*",
+    "var/lib/cloud",
+    "var/log",
+)
+
+
+@pytest.fixture(scope="module")
+def data(lab: Lab) -> dict[str, Any]:
+    """The cluster file of a cluster of one; its agent comes as the file of a release."""
+    return cluster.cluster_file(lab, cluster="ways", servers=1, join=[])
+
+
+def unit_pid(machine: Machine, unit: str) -> str:
+    pid = machine.run("systemctl", "show", "-P", "MainPID", unit).stdout.strip()
+    assert pid != "0", f"{unit} does not run"
+    return pid
+
+
+def test_an_image_without_the_program_says_so(lab: Lab, data: dict[str, Any]) -> None:
+    with booted(lab, "ways-bare", "10.10.0.42", {**data, "agent": {}}) as machine:
+        sentence = refused(machine)
+        assert "this image has no /opt/nodeagent/nodeagent baked in" in sentence
+        assert "set agent.url and agent.sha256, or agent.package" in sentence
+        assert_nothing_is_installed(machine)
+
+
+# -- onto an image that has an Engine
+
+OWNERS_UNIT = "[Unit]\nRequires=docker.service\nAfter=docker.service\n[Service]\n"
+OWNERS_UNIT += "Type=oneshot\nRemainAfterExit=yes\nExecStart=true\n"
+
+
+@pytest.mark.parametrize(
+    ("use", "starts"), [("none", 1), ("a-unit", 2), ("options", 2), ("a-container", 2)]
+)
+def test_an_engine_in_the_image_waits_for_its_options_unless_it_is_used(
+    lab: Lab, data: dict[str, Any], use: str, starts: int
+) -> None:
+    user_data = cluster.user_data(data, "server")
+    machine = lab.machine("ways-engine", address="10.10.0.39", user_data=user_data)
+    if use == "options":
+        machine.write(str(paths.DAEMON_JSON), '{"max-concurrent-downloads": 2}')
+    if use == "a-container":
+        (machine.volumes / "var/lib/docker/containers" / ("a" * 64)).mkdir(parents=True)
+    if use == "a-unit":
+        machine.write("/etc/systemd/system/owners.service", OWNERS_UNIT)
+        link = machine.root / "etc/systemd/system/multi-user.target.wants/owners.service"
+        link.symlink_to("../owners.service")
+    with cluster.ready([machine]):
+        assert machine.wait_cloud_init()["errors"] == []
+        assert engine_starts(machine) == starts
+        assert machine.sh("journalctl -b _PID=1").count("Reloading...") == 1, "for `install`"
+        if use == "a-unit":
+            assert machine.sh("systemctl is-active owners") == "active"
+
+
+def test_who_starts_the_system_engine_finds_consuls_image_there(
+    lab: Lab, data: dict[str, Any]
+) -> None:
+    """An older release does, which may have no registry to ask."""
+    with booted(lab, "ways-back", "10.10.0.39", data) as machine:
+        cluster.wait_ready([machine])
+        machine.sh(f"systemctl stop nodeagent; systemctl start {paths.SYSTEM_ENGINE_UNIT}")
+        listed = "images --format '{{.Repository}}:{{.Tag}}'"
+        found = machine.sh(f"docker --host=unix://{paths.SYSTEM_ENGINE_SOCKET} {listed}")
+        assert found == data["consul"]["image"]
+
+
+@pytest.fixture
+def held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
+    """A machine without an Engine, whose agent has done all that it can while apt is held."""
+    machine = lab.machine(
+        "ways-plain", address="10.10.0.48", user_data=cluster.user_data(data, "server")
+    )
+    try:
+        plain = flavour("trixie")
+        inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+        host.run(*inside, "dpkg", "--purge", *plain.packages, timeout_s=60)
+        served = lab.serve(images.repository(plain.packages, plain.suite))
+        for path in (machine.root / "etc/apt/sources.list.d").iterdir():
+            path.unlink()
+        (machine.root / "etc/apt/sources.list").write_text(f"deb [trusted=yes] {served} ./\n")
+        machine.write("/usr/local/bin/hold-apt", HOLD_APT, 0o755)
+        machine.write("/etc/dpkg/dpkg.cfg.d/hold", "pre-invoke=/usr/local/bin/hold-apt\n")
+        machine.boot()
+        wait_for(machine, "access", "done")
+        host.wait_until(cluster.inside(machine, "/run/held").exists, 60, "apt to be held")
+        yield machine
+    finally:
+        machine.destroy()
+
+
+def test_power_is_lost_while_apt_installs_the_engine(held: Machine) -> None:
+    held.kill()
+    held.write(GO_ON, "")
+    held.boot()
+    cluster.wait_ready([held])
+    assert held.wait_cloud_init()["errors"] == []
+    assert "blocked" not in held.journal("nodeagent")
+    assert held.sh("dpkg --audit") == ""
+
+
+def test_apt_is_killed_with_the_script_and_the_advice_is_followed(held: Machine) -> None:
+    held.sh("pkill -KILL --full 'user-data/[b]ootstrap.py'; pkill -KILL --exact 'apt-get|dpkg'")
+    held.sh(f"touch {GO_ON}")
+    held.sh(wait_for(held, "engine", "blocked")["fix"], timeout_s=180)
+    cluster.wait_ready([held])
+    assert held.sh("dpkg --audit") == ""
+
+
+# -- with ufw on, as in the provider's Docker image
+
+
+def test_machines_with_ufw_on_find_each_other(lab: Lab) -> None:
+    """Only SSH and the Engine's port are open there (digitalocean/droplet-1-clicks)."""
+    places = {"server-ufw": "10.10.0.81", "worker-ufw": "10.10.0.82"}
+    file = cluster.cluster_file(lab, cluster="walled", servers=1, join=[places["server-ufw"]])
+    machines = cluster.make(lab, file, places)
+    try:
+        for machine in machines:
+            inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+            repositories.install(machine, ("ufw",))
+            for port in ("22/tcp", "2375/tcp", "2376/tcp"):
+                host.run(*inside, "ufw", "allow", port, timeout_s=60)
+            switch = machine.root / "etc/ufw/ufw.conf"
+            switch.write_text(switch.read_text().replace("ENABLED=no", "ENABLED=yes"))
+            machine.boot()
+        cluster.wait_ready(machines)
+        server, worker = machines
+        shown = worker.sh("ufw status")
+        assert "Status: active" in shown
+        assert re.search(r"7946,8301/udp\s+ALLOW\s+10\.10\.0\.0/16", shown)
+        assert "Ready" in server.sh("docker node ls | grep worker-ufw")
+        worker.run("nodeagent", "leave", timeout_s=120)
+        worker.run("nodeagent", "reset", timeout_s=120)
+        assert "10.10.0.0/16" not in worker.sh("ufw status")
+        assert "2375/tcp" in worker.sh("ufw status")
+    finally:
+        for machine in machines:
+            machine.destroy()
+
+
+# -- from a package index
+
+
+def requirements() -> list[str]:
+    setup = configparser.ConfigParser()
+    setup.read(cluster.PROJECT / "setup.cfg")
+    return setup["options"]["install_requires"].split()
+
+
+def package_index(lab: Lab) -> str:
+    """The URL of a package index with our wheel and all it needs: plain files, as PEP 503 says."""
+    (ours,) = (cluster.PROJECT / "dist").glob("nodeagent-*.whl")
+    others = images.wheels(requirements(), flavour("trixie").python)
+    for wheel in (ours, *others.iterdir()):
+        project = re.sub(r"[-_.]+", "-", wheel.name.partition("-")[0]).lower()
+        page = lab.http_root / "simple" / project / "index.html"
+        page.parent.mkdir(parents=True, exist_ok=True)
+        (page.parent / wheel.name).unlink(missing_ok=True)
+        (page.parent / wheel.name).symlink_to(wheel)
+        page.write_text(
+            f'<!DOCTYPE html>\n<a href="{wheel.name}#sha256={cluster.digest(wheel)}">'
+            f"{wheel.name}</a>\n"
+        )
+    return f"{lab.url}/simple/"
+
+
+@pytest.fixture(scope="module")
+def indexed(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
+    """A ready node whose program came from a package index."""
+    agent = {"package": f"nodeagent=={__version__}", "index": package_index(lab)}
+    with booted(lab, "ways-index", "10.10.0.43", {**data, "agent": agent}) as machine:
+        cluster.wait_ready([machine])
+        yield machine
+
+
+def test_from_a_package_index(indexed: Machine) -> None:
+    assert indexed.wait_cloud_init()["errors"] == []
+    venv = paths.PROGRAM / "venv"
+    assert indexed.read(str(paths.LAUNCHER)).startswith(f"#!{venv}/bin/python")
+    said = indexed.run("nodeagent", "--version").stdout
+    assert said == f"nodeagent {__version__}\n"
+
+
+def test_to_install_again_changes_nothing(indexed: Machine) -> None:
+    before = unit_pid(indexed, "nodeagent")
+    for words in ([], ["--spec", str(userdata.STAGE / "node.yaml")]):
+        said = indexed.run("nodeagent", "install", *words)
+        assert (said.stdout, said.stderr) == ("", ""), "a line for each change"
+    assert unit_pid(indexed, "nodeagent") == before
+
+
+@pytest.mark.parametrize("role", ["server", "worker"])
+def test_cloud_init_finds_the_user_data_valid(
+    indexed: Machine, data: dict[str, Any], role: spec.Role
+) -> None:
+    text = cluster.user_data({**data, "join": ["10.10.0.43"]}, role)
+    assert len(text.encode()) < userdata.LIMIT_BYTES
+    indexed.write("/tmp/user-data", text)
+    said = indexed.run("cloud-init", "schema", "--config-file", "/tmp/user-data")
+    assert "Valid schema /tmp/user-data" in said.stdout + said.stderr
+
+
+# -- baked into an image
+
+
+def baked_layer(machine: Machine, layer: Path) -> Path:
+    """Switch the machine off; its disk, without what made it this machine, becomes a layer."""
+    machine.power_off()
+    host.run("cp", "-a", machine.upper, layer, timeout_s=60)
+    for pattern in OF_THE_MACHINE:
+        for path in layer.glob(pattern):
+            host.remove_tree(path)
+    return layer
+
+
+def test_baked_into_an_image(lab: Lab, data: dict[str, Any], tmp_path: Path) -> None:
+    with booted(lab, "ways-bake", "10.10.0.44") as machine:
+        machine.wait_booted()
+        machine.sh(f"curl -sf -o /tmp/nodeagent.pyz {data['agent']['url']}")
+        machine.run("python3", "/tmp/nodeagent.pyz", "install", timeout_s=60)
+        machine.run("rm", "-r", "/tmp/nodeagent.pyz", "/root/.shiv")
+        assert machine.run("systemctl", "is-enabled", "nodeagent").stdout == "enabled\n"
+        assert machine.run("systemctl", "is-active", "nodeagent", check=False).stdout == (
+            "inactive\n"
+        )
+        layer = baked_layer(machine, tmp_path / "layer")
+    archived = tmp_path / "state/images"
+    archived.mkdir(parents=True)
+    shutil.copy(images.consul_archive(), archived / data["consul"]["sha256"])
+    log = lab.logs_dir / "http.log"
+    asked_before = log.stat().st_size
+    with booted(
+        *(lab, "ways-baked", "10.10.0.45", {**data, "agent": {}}),
+        layers=(layer,),
+        state=archived.parent,
+    ) as machine:
+        cluster.wait_ready([machine])
+        assert machine.wait_cloud_init()["errors"] == []
+        assert "nodeagent: found /opt/nodeagent/nodeagent in the image" in machine.read(TOLD)
+    assert machine.address not in log.read_text("utf-8")[asked_before:]
+    host.remove_tree(layer)
+
+
+def test_into_a_tree_that_is_not_running(lab: Lab, data: dict[str, Any]) -> None:
+    machine = lab.machine("ways-chroot", address="10.10.0.46")
+    try:
+        shutil.copy(lab.http_root / Path(data["agent"]["url"]).name, machine.root / "opt")
+        clean = ("env", "-i", "HOME=/root", "PATH=/usr/local/bin:/usr/bin:/usr/sbin")
+        inside = ("chroot", machine.root, *clean)
+        install = ("python3", "/opt/nodeagent.pyz", "install", "--no-start")
+        first = host.run(*inside, *install, timeout_s=120)
+        for unit in UNITS:
+            assert f"write {paths.UNITS / unit}" in first.stderr
+            assert (machine.root / "etc/systemd/system" / unit).exists()
+        enabled = host.run(
+            "systemctl", f"--root={machine.root}", "is-enabled", "nodeagent", timeout_s=30
+        )
+        assert enabled.stdout == "enabled\n"
+        assert not list((machine.root / "run").glob("nodeagent*"))
+        host.run("rm", "-r", machine.root / "root/.shiv", timeout_s=60)
+        said = host.run(*inside, "nodeagent", "--version", timeout_s=30)
+        assert said.stdout.startswith(f"nodeagent {__version__} (build ")
+        again = host.run(*inside, "nodeagent", "install", "--no-start", timeout_s=60)
+        assert (again.stdout, again.stderr) == ("", "")
+    finally:
+        machine.destroy()
+
+
+# As cloud-init merges the parts of user-data, stages.py and handlers/cloud_config.py: the later one
+# says how.
+MERGE = """
+import importlib.util, sys, yaml  # the first for cloud-init 22.4, which forgets it
+from cloudinit import mergers
+first, second = (yaml.safe_load(open(path)) for path in sys.argv[1:])
+how = mergers.dict_extract_mergers(second) or mergers.default_mergers()
+merged = mergers.construct(how).merge(first, second)
+print(*(each["path"] for each in merged["write_files"]), sep="\\n")
+"""
+
+
+@pytest.mark.parametrize("name", ["bookworm", "trixie"])
+def test_another_part_of_the_same_user_data_keeps_its_files(
+    lab: Lab, data: dict[str, Any], name: str
+) -> None:
+    machine = lab.machine("ways-parts", address="10.10.0.48", flavour=name)
+    try:
+        owners = "write_files: [{path: /srv/own, content: x}]\n"
+        (machine.root / "srv/first").write_text(owners)
+        (machine.root / "srv/second").write_text(cluster.user_data(data, "server"))
+        merge = ("python3", "-c", MERGE, "/srv/first", "/srv/second")
+        found = host.run("chroot", machine.root, *merge, timeout_s=30).stdout.split()
+        assert found[0] == "/srv/own"
+        assert str(paths.CLOUD_INIT_SCRIPT) in found
+    finally:
+        machine.destroy()
+
+
+# -- Consul as a program of the machine
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param("consul", id="bare"), "consul.zip"],
+)
+def binary(
+    request: pytest.FixtureRequest,
+    lab: Lab,
+    data: dict[str, Any],
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[Machine]:
+    """A ready node with `runtime: binary`, Consul being served as a program or in a .zip."""
+    archive = images.consul_binary()
+    if request.param.endswith(".zip"):
+        archive = tmp_path_factory.mktemp("zip") / request.param
+        with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as packed:
+            packed.write(images.consul_binary(), "consul")
+            packed.writestr("LICENSE.txt", "as in HashiCorp's own archives\n")
+    source = {"archive": lab.serve(archive, request.param), "sha256": cluster.digest(archive)}
+    wanted = {**data, "consul": {"runtime": "binary", **source}}
+    with booted(lab, "ways-binary", "10.10.0.47", wanted) as machine:
+        cluster.wait_ready([machine])
+        yield machine
+
+
+def test_consul_as_a_program_outlives_the_engines_restart(binary: Machine) -> None:
+    assert binary.wait_cloud_init()["errors"] == []
+    before = unit_pid(binary, paths.CONSUL_UNIT)
+    engine = unit_pid(binary, paths.ENGINE_UNIT)
+    binary.run("systemctl", "restart", "docker", timeout_s=60)
+    assert unit_pid(binary, paths.ENGINE_UNIT) != engine
+    assert unit_pid(binary, paths.CONSUL_UNIT) == before
+    cluster.wait_ready([binary])
+
+
+def test_an_edited_spec_restarts_consul_once(binary: Machine) -> None:
+    def starts() -> int:
+        return binary.journal(paths.CONSUL_UNIT).count(f"Started {paths.CONSUL_UNIT}")
+
+    before, wanted = starts(), yaml.safe_load(binary.read(str(paths.SPEC)))
+    wanted["join"] = [binary.address, "10.10.0.48"]
+    binary.sh("systemctl stop nodeagent")  # a round of its own could come before `apply`
+    binary.write(str(paths.SPEC), yaml.safe_dump(wanted), 0o600)
+    assert f"restart {paths.CONSUL_UNIT}" in binary.run("nodeagent", "apply", timeout_s=90).stdout
+    binary.sh("systemctl start nodeagent")
+    assert binary.run("nodeagent", "apply", timeout_s=90).stdout.endswith("(0 changes made)\n")
+    cluster.wait_ready([binary])
+    ask = ("dig", "+short", "-p", "8600", "@127.0.0.1", "consul.service.consul")
+    assert binary.run(*ask).stdout == f"{binary.address}\n"
+    assert starts() == before + 1
+    assert json.loads(binary.read(str(paths.CONSUL_CONFIG)))["retry_join"] == ["10.10.0.48"]

@@ -1,0 +1,187 @@
+"""Each command of the README and of the quick start, as printed, to an application that answers.
+
+server1 is a virtual machine: only a kernel of its own has IPVS, by which `ingress` passes requests
+on. No registry is in reach, so the machines are handed nftables, Consul's image and a stand-in
+for `caddy:2`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.lab import (
+    cluster,
+    images,
+    owners_account,
+    pages,
+    repositories,
+    standin_images,
+)
+from tests.lab.account import let_in, make_laptop
+from tests.lab.droplet import PATIENCE_S, Droplet, Region
+from tests.lab.host import Waiting, run, wait_until
+from tests.lab.lab import BRIDGE, Lab, Machine
+from tests.lab.laptop import Laptop
+from tests.lab.owners_pair import NFTABLES
+from tests.lab.pages import NAMES, Command, File
+
+README = pages.steps(cluster.PROJECT / "README.md", until="## In a checkout")
+QUICK_START = pages.steps(pages.DOCS / "quick-start.md")
+Node = Machine | Droplet
+
+
+class Reader:
+    """Follows a page from its first line on, and compares what it shows with what is printed."""
+
+    def __init__(self, laptop: Laptop, steps: Iterable[Command | File]) -> None:
+        self.laptop = laptop
+        self.left = list(steps)
+        sudo = laptop.home / "bin/sudo"  # root types, on a box that may have none
+        sudo.write_text('#!/bin/sh\nexec "$@"\n')
+        sudo.chmod(0o755)
+        laptop.environment = {**laptop.environment, "NODEAGENT_BIN": str(sudo.parent)}
+
+    def follow(self, before: str | None = None) -> None:
+        """Go on until the next command with these words, or to the page's end."""
+        while before is None or before not in self.left[0].text:
+            step = self.left.pop(0)
+            if isinstance(step, File):
+                (self.laptop.home / step.name).write_text(step.text)
+            else:
+                self.type(step)
+            if before is None and not self.left:
+                return
+
+    def type(self, command: Command) -> None:
+        def prints_that() -> bool | Waiting:
+            output, _, code = self.laptop.type(command.text).rpartition("exit ")
+            output = output.replace(f"{self.laptop.home}/bin", "/usr/local/bin")
+            missing = command.missing(output)
+            return (code == "0" and not missing) or Waiting(f"exit {code}, and not {missing}")
+
+        if command.text == "make dist":  # with the box's network, for the wheels
+            run("make", "dist", cwd=cluster.PROJECT, timeout_s=900)
+            shutil.copytree(cluster.PROJECT / "dist", self.laptop.home / "dist")
+        elif re.match(r"\w+=", command.text):
+            self.laptop.assign(command.text)
+        else:
+            is_later = command.text.startswith("curl http")  # "Some seconds later"
+            wait_until(prints_that, PATIENCE_S if is_later else 0, command.text)
+
+
+@contextlib.contextmanager
+def asking(lab: Lab, address: str) -> Iterator[Counter[str]]:
+    """Ask for the page again and again, each time once; gives how often each answer came."""
+    answers: Counter[str] = Counter()
+    has_ended = threading.Event()
+
+    def ask() -> None:
+        while not has_ended.wait(0.1):
+            done = lab.run("curl", "-sSm", "20", f"http://{address}", check=False)
+            answers[(done.stdout + done.stderr).strip()] += 1
+
+    with ThreadPoolExecutor(1) as pool:
+        asked = pool.submit(ask)
+        try:
+            yield answers
+        finally:
+            has_ended.set()
+    asked.result()
+
+
+def run_the_application(
+    reader: Reader, nodes: Iterable[Node], server: Droplet, address: str, before: str | None
+) -> None:
+    """Deploy it and update it, without a request that fails."""
+
+    lab = reader.laptop.lab
+    caddy = lab.serve(standin_images.archive("caddy:2"))
+    for node in nodes:
+        if node is not server:
+            node.sh(f"curl -sSf {caddy} | docker load", timeout_s=600)
+    # Emulated, it is too slow for tasks and for the Swarm's 5 s, and only passes requests on.
+    server.sh("docker swarm update --dispatcher-heartbeat 1m")
+    server.sh(f"docker node update --availability pause {server.name}")
+    reader.follow(before="sed -i")
+    replicas = "docker service ls --format {{.Replicas}}"
+    server.wait(lambda: server.sh(replicas, check=False) == "3/3", "three tasks")
+    with asking(lab, address) as answers:
+        reader.follow(before)
+        state = "docker service inspect -f {{.UpdateStatus.State}} hello_web"
+        server.wait(lambda: server.sh(state) != "updating", "the update's end")
+        assert server.sh(state) == "completed"
+    server.sh(f"docker node update --availability active {server.name}")
+    print(f"during the update: {dict(answers)}")
+    assert set(answers) == {"Hello, world", "Hello again"}
+
+
+def test_the_readme(lab: Lab, region: Region, tmp_path: Path) -> None:
+    """Its machines have the README's addresses beside their own."""
+    [machines_txt] = [step for step in README if "# machines.txt" in step.text]
+    places = dict(re.findall(r"^(\w+) (192\.0\.2\.\d+)$", machines_txt.text, re.MULTILINE))
+    assert [*places] == [*NAMES]
+    key = make_laptop(tmp_path)
+    reader = Reader(Laptop(lab, tmp_path), README)
+    prepare = owners_account.without_a_registry(tmp_path)
+    first = json.dumps([f"ip address add {places['server1']}/24 dev eth1"])
+    user_data = f"#cloud-config\nbootcmd: {first}\n"
+    with contextlib.ExitStack() as undo:
+        lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
+        undo.callback(lab.run, "ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
+        server = region.droplet("server1", address="10.10.0.11", user_data=user_data, keys=[key])
+        undo.callback(server.destroy)
+        server.boot()
+        reader.follow(before="nodeagent bootstrap")
+        server.wait_cloud_init()
+        source = lab.serve(images.repository(NFTABLES, "trixie"), "nftables")
+        fetch = [f"curl -sSfO {source}/{package}.deb" for package in NFTABLES]
+        server.sh(f"cd /tmp; {'; '.join(fetch)}; dpkg --install *.deb", timeout_s=PATIENCE_S)
+        nodes: list[Node] = [server]
+        for name in NAMES[1:]:
+            machine = lab.machine(name, address=places[name].replace("192.0.2", "10.10.0"))
+            undo.callback(machine.destroy)
+            let_in(machine, places[name], key)
+            repositories.install(machine, NFTABLES)
+            prepare(machine)
+            machine.boot()
+            nodes.append(machine)
+        reader.follow(before="# hello.yaml")
+        run_the_application(reader, nodes, server, places["server1"], before=None)
+
+
+def test_the_quick_start(
+    lab: Lab, region: Region, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with owners_account.new_account(lab, tmp_path) as account:
+        with capsys.disabled():
+            print(f"\ndoctl is {(tmp_path / 'bin/doctl').resolve()}")
+        account.virtual["server1"] = region
+        laptop = Laptop(lab, tmp_path, account.environment)
+        reader = Reader(laptop, QUICK_START)
+        reader.follow(before="nodeagent bootstrap")
+        server = account.machine("server1")
+        assert isinstance(server, Droplet)
+        server.wait_cloud_init()  # which takes an emulated machine longer than `bootstrap` waits
+        reader.follow(before="# hello.yaml")
+        address = server.metadata["interfaces"]["public"][0]["ipv4"]["ip_address"]
+        run_the_application(reader, account.machines.values(), server, address, "create worker2")
+
+        reader.follow(before="status --cluster")
+        worker = account.machine("worker2")
+        assert isinstance(worker, Machine)
+        cluster.wait_ready([worker], PATIENCE_S)
+        assert ":8310 for nodeagent" in worker.read("/var/log/cloud-init-output.log")
+        server.sh("nodeagent status --cluster --wait", timeout_s=PATIENCE_S)
+        reader.follow()
+        assert (account.droplets, account.firewalls, account.tags) == ({}, {}, {})
+        assert not (tmp_path / "demo").exists()

@@ -1,0 +1,1 @@
+"""The gate on real machines: a few clusters, each of which lives through many things in order."""

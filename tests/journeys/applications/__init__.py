@@ -1,0 +1,1 @@
+"""What containers get from their nodes: names, services, closed ports, large packets, room."""

@@ -1,0 +1,65 @@
+"""Published ports answer only those whom the spec names, whatever is restarted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.lab import (
+    published,
+)
+from tests.lab.host import wait_until
+from tests.lab.lab import GATEWAY, Lab, Machine
+from tests.lab.published import FRIEND, PUBLIC, V4, as_the_page_says, fetches, scan, wait_scan
+
+#: The two public ones, and one each of a bridge, an overlay, UDP and a service.
+PORTS = (80, 443, 8001, 8009, 8012, 8016)
+
+
+@pytest.fixture(scope="module")
+def node(lab: Lab, pair: list[Machine]) -> Iterator[Machine]:
+    """The server, with containers that publish ports."""
+    server = pair[0]
+    with published.strangers(lab):
+        published.publish(server, PORTS)
+        yield server
+    server.sh("docker service rm s8016; docker ps -aq | xargs -r docker rm --force", check=False)
+
+
+def test_all_are_open_without_the_key_and_two_with_it(
+    lab: Lab, node: Machine, worker: Machine
+) -> None:
+    assert {int(each.split()[1][:-4]) for each in scan(lab)} == set(PORTS)
+    as_the_page_says(node)
+    wait_scan(lab, PUBLIC)
+    closed = f"http://{node.address}:8001/"
+    assert not fetches(lab, closed, "--interface", GATEWAY), "in the same network, and no node"
+    assert fetches(lab, closed, "--interface", FRIEND)
+    assert fetches(worker, closed)
+
+
+def test_they_stay_closed_through_a_flush_and_a_boot_without_the_agent(
+    lab: Lab, node: Machine, tmp_path: Path
+) -> None:
+    as_the_page_says(node)
+    node.sh("systemctl disable --now nodeagent")
+    try:
+        with published.only_public_answer(lab, tmp_path):
+            node.sh("iptables -P FORWARD ACCEPT; iptables -F; iptables -t nat -F; ip6tables -F")
+            assert scan(lab) <= PUBLIC
+            node.sh("systemctl restart docker", timeout_s=120)
+            published.wait_containers(node, len(PORTS))
+            node.reboot(180)
+            published.wait_containers(node, len(PORTS))
+    finally:
+        node.sh("systemctl enable --now nodeagent", timeout_s=60)
+
+
+def test_without_the_key_all_is_taken_back(lab: Lab, node: Machine) -> None:
+    as_the_page_says(node)
+    published.give(node, {}, "all that containers publish is open")
+    assert "nodeagent" not in node.sh("nft list tables")
+    assert node.sh("find /etc /run -name '*nodeagent-ports*' -o -path '*nodeagent/ports*'") == ""
+    wait_until(lambda: f"{V4} 8001/tcp" in scan(lab), 90, "a port to answer")

@@ -1,0 +1,33 @@
+"""When a disk is short of room, images go that no service needs any more, and no others."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.lab import (
+    cluster,
+    image_disk,
+    images,
+    registry,
+)
+from tests.lab.lab import Machine
+
+
+def test_an_old_version_goes_and_the_one_for_a_rollback_stays(
+    server: Machine, worker: Machine, authority: Path
+) -> None:
+    pair = image_disk.Pair(server, worker, authority.parent)
+    for version in (1, 2, 3):
+        pair.versions.append(pair.publish(f"app:{version}"))
+        pair.deploy("app", f"{registry.PLACE}/app:{version}", "--with-registry-auth")
+        pair.wait_newest_judged()
+    worker.sh(f"docker container prune --force; fallocate --length 1G {image_disk.PLACE}/filler")
+    try:
+        cluster.edit_spec(worker, disk={"keep_free": "90%"})
+        cluster.wait_ready([worker])
+        pair.wait_sentence("no image can go")
+        assert pair.versions_left() == pair.versions[1:]
+        assert pair.id_of(images.BOX_IMAGE), "it was loaded by hand"
+    finally:
+        worker.sh(f"rm {image_disk.PLACE}/filler")
+        cluster.edit_spec(worker, disk=None)

@@ -1,0 +1,55 @@
+"""A server and a worker from the cluster file of docs/classic.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+import yaml
+
+from tests.lab import (
+    cluster,
+    pages,
+    repositories,
+    sites,
+)
+from tests.lab.classic_cluster import classic_file
+from tests.lab.lab import Lab, Machine
+from tests.lab.sites import Site
+
+
+@pytest.fixture(scope="package")
+def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("owner")
+    keys = yaml.safe_load(pages.printed("classic.md", "cluster: doccur", {"eth1": "host0"}))
+    for readers_own in ("agent", "servers", "join"):
+        del keys[readers_own]
+    keys["swarm"] = classic_file(lab)["swarm"] | keys["swarm"]
+    keys["updates"] = {"window": "never", "packages": ["engine"]}
+    source = repositories.publish(
+        lab, directory, repositories.POINT_RELEASE, "1.1", name=repositories.CONTAINERD
+    )
+    with sites.site(lab, directory, "classic", **keys) as made:
+        made.user_data(cluster.PAIR)
+        server, worker = made.make(cluster.PAIR)
+        repositories.use(server, directory, source, name=repositories.CONTAINERD)
+        repositories.use_only(worker, f"deb [trusted=yes] {source} ./\n")
+        made.boot(made.all)
+        cluster.wait_ready(made.all)
+        yield made
+
+
+@pytest.fixture(scope="package")
+def pair(site: Site) -> list[Machine]:
+    """The server and the worker."""
+    return site.all
+
+
+@pytest.fixture
+def server(pair: list[Machine]) -> Machine:
+    return pair[0]
+
+
+@pytest.fixture
+def worker(pair: list[Machine]) -> Machine:
+    return pair[1]

@@ -1,0 +1,1 @@
+"""A cluster comes about from user-data, is looked at, and is restarted."""

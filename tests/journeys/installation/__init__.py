@@ -1,0 +1,1 @@
+"""The ways onto a machine and off it again. Each file has machines of its own."""

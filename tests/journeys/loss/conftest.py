@@ -1,0 +1,32 @@
+"""Three servers and a worker with a stack, which know each other only by an A record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.journeys.loss import servers_name
+from tests.lab import (
+    backups,
+    cluster,
+    sites,
+)
+from tests.lab.lab import Lab
+from tests.lab.sites import Site
+
+
+@pytest.fixture(scope="package")
+def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    places = {**cluster.SERVERS, **cluster.WORKERS}
+    keys: dict[str, Any] = {"join": [servers_name.NAME], "backups": {"every": "never"}}
+    with sites.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
+        made.user_data(places)
+        made.make(places)
+        servers_name.publish(made)
+        made.boot(made.all)
+        cluster.wait_ready(made.all)
+        backups.deploy(made["server1"], "worker1")
+        backups.wait_stack(made.all, "worker1")
+        yield made

@@ -1,0 +1,65 @@
+"""Machines are cut off or lose power, and an agent is killed; nobody has to act."""
+
+from __future__ import annotations
+
+import time
+
+from nodeagent import paths
+from tests.lab import (
+    backups,
+    cluster,
+)
+from tests.lab.diagnosis import be_well
+from tests.lab.host import wait_until
+from tests.lab.looks import looking
+from tests.lab.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.partitions import assert_partition_heals, leader, wait_led_by
+from tests.lab.sites import Site
+
+
+def test_the_leader_is_cut_off_and_let_back(site: Site) -> None:
+    assert_partition_heals(site.all, "leader")
+
+
+def test_an_election_is_no_fault(site: Site) -> None:
+    address = leader(site.servers[0])
+    [leading] = [server for server in site.servers if server.address == address]
+    others = [server for server in site.servers if server is not leading]
+    be_well(others[0], 150)
+    with looking(others[:1]) as [looks]:
+        leading.run("systemctl", "restart", paths.CONSUL_UNIT)
+        wait_led_by(site.servers)
+        cluster.wait_ready(site.all)
+    assert looks.outcomes
+    assert [sentence for sentence in looks.blamed if "BROKEN" in sentence] == []
+
+
+def test_two_servers_lose_power(site: Site) -> None:
+    swarm_id = assert_one_swarm(site.all)
+    last, *others = site.servers
+    for server in others:
+        server.kill()
+    wait_until(lambda: not leader(last), 60, "the last server to have no leader")
+    for server in others:
+        server.boot()
+    cluster.wait_ready(site.all)
+    wait_listed_ready(last, site.machines)
+    assert assert_one_swarm(site.all) == swarm_id
+    backups.wait_stack(site.all, "worker1")
+
+
+def test_an_agent_that_is_killed_after_each_change_goes_on(site: Site) -> None:
+    worker = site["worker1"]
+    units = f"{paths.AGENT_UNIT} {paths.CONSUL_UNIT} {paths.GUARD_UNIT}"
+    worker.sh(f"systemctl stop {units}; rm {paths.CONSUL_CONFIG}", timeout_s=60)
+    cluster.drive(worker, "/srv/driver")
+    since = f"@{time.time():.0f}"
+    try:
+        worker.sh("touch /run/driver/mortal; systemctl start --no-block nodeagent")
+        cluster.wait_ready([worker])
+        changes = set(worker.read("/run/driver/changes").splitlines())
+        kills = worker.journal(paths.AGENT_UNIT, since).count("code=killed, status=9/KILL")
+        assert kills >= len(changes) >= 3, changes
+    finally:
+        worker.sh(cluster.DRIVE_NO_MORE, timeout_s=60)
+    assert len(worker.sh("pgrep -x consul").split()) == 1

@@ -1,0 +1,79 @@
+"""Two servers are lost for good, then all of them, and at last the worker."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodeagent.errors import Exit
+from tests.journeys.loss import servers_name
+from tests.lab import (
+    backups,
+    cluster,
+)
+from tests.lab.host import wait_until
+from tests.lab.membership import no_trace, traces, voters
+from tests.lab.recovery import printed_command, recover, type_in
+from tests.lab.sites import Site
+
+
+def test_recover_refuses_while_there_is_a_quorum(site: Site) -> None:
+    first, second, third = site.servers
+    code, said = recover(first, "--yes", "--gone", second.name, "--gone", third.name)
+    assert (code, "nodeagent: nothing is done: " in said) == (Exit.BLOCKED, True)
+    assert len(voters(first)) == 3
+
+
+def test_two_of_three_servers_are_gone_for_good(site: Site) -> None:
+    first, *lost = site.servers
+    swarm_id = cluster.swarm(first)["Cluster"]["ID"]
+    cluster.ask_consul(first, "kv/owner", "-X", "PUT", "-d", "kept")
+    site.destroy(server.name for server in lost)
+    servers_name.publish(site)
+    command = printed_command(first)
+    assert command == "nodeagent recover --yes" + "".join(f" --gone {each.name}" for each in lost)
+    type_in(first, command)
+    assert voters(first) == [first.name]
+    assert cluster.swarm(first)["Cluster"]["ID"] == swarm_id
+    assert cluster.ask_consul(first, "kv/owner?raw") == "kept"
+
+    site.add("server5", "10.10.0.15")  # with it, most of the spec's three servers are there again
+    servers_name.publish(site)
+    cluster.wait_ready(site.all)
+    backups.wait_members(first, site.machines)
+    backups.wait_stack(site.all, "worker1")
+
+
+def test_all_servers_are_lost_and_a_new_one_restores_the_cluster(site: Site) -> None:
+    old, worker = site.servers[0], site["worker1"]
+    swarm_id = cluster.swarm(old)["Cluster"]["ID"]
+    cluster.ask_consul(old, "kv/owner", "-X", "PUT", "-d", "kept")
+    backup = site.take_away(old)
+    containers = [backups.container(worker, name) for name in ("web", "db")]
+    site.destroy(server.name for server in site.servers)
+    [new] = site.to_restore(backup, {"server6": "10.10.0.16"})
+    servers_name.publish(site)
+    site.boot([new])
+    cluster.edit_spec(worker, servers=1)  # as docs/backups.md says
+    cluster.wait_ready(site.all)
+    backups.wait_members(new, site.machines)
+    backups.wait_stack(site.all, "worker1")
+    assert cluster.swarm(new)["Cluster"]["ID"] == swarm_id
+    assert cluster.ask_consul(new, "kv/owner?raw") == "kept"
+    assert [backups.container(worker, name) for name in ("web", "db")] == containers
+
+
+@pytest.mark.ends_cluster  # the stack's `db` has no node then
+def test_a_dead_worker_is_removed_once_the_provider_confirms_it(site: Site) -> None:
+    server = site.servers[0]
+    for machine in site.servers:
+        machine.write("/root/gone", "#!/bin/sh\ntest -e /root/$1\n", 0o755)
+        cluster.edit_spec(machine, reaper={"after": "10s", "evidence": "/root/gone"})
+    site.destroy(["worker1"])
+
+    def is_contradicted() -> bool:
+        return "does not confirm it" in server.journal("nodeagent")
+
+    wait_until(is_contradicted, 180, "the program to contradict", pause_s=2)
+    assert traces(server, "worker1")
+    server.write("/root/worker1", "")
+    wait_until(lambda: no_trace(server, "worker1"), 180, "the worker to be removed")

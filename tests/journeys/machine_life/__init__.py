@@ -1,0 +1,1 @@
+"""What a machine meets in its life: options, a pause, a clone, rotations, updates, its end."""

@@ -1,0 +1,144 @@
+"""A node that has missed a rotation or was removed, and a server that has lost Consul's data."""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.operations import userdata
+from tests.lab import (
+    backups,
+    cluster,
+)
+from tests.lab.host import Waiting, wait_until
+from tests.lab.lab import Machine
+from tests.lab.membership import no_trace
+from tests.lab.pages import printed
+from tests.lab.recovery import printed_command, type_in
+
+ASK_FOR_TOKEN = "; (rm [^,]*), and it asks for another"
+
+
+def wait_blocked(machine: Machine, step: str) -> str:
+    def sentence() -> str | Waiting:
+        said = str(cluster.status(machine).get("sentence"))
+        return said if said.startswith(f"blocked at {step}: ") else Waiting(said)
+
+    return wait_until(sentence, 180, f"{machine.name} to say what is wrong")
+
+
+def follow(machine: Machine, step: str, command: str) -> None:
+    """Type what a node says once it is blocked at this step: the group in the pattern `command`."""
+    sentence = wait_blocked(machine, step)
+    found = re.search(command, sentence)
+    assert found, sentence
+    machine.sh(found[1], timeout_s=120)
+
+
+def test_a_worker_that_was_off_while_keys_were_rotated(server: Machine, worker: Machine) -> None:
+    """Its last boot is still to be seen then."""
+    [first_boot] = json.loads(worker.sh("nodeagent timeline --json"))["boots"]
+    worker.kill()
+
+    def is_missed() -> bool | Waiting:
+        members = server.sh("nodeagent consul members")
+        return "failed" in members or Waiting(members)
+
+    wait_until(is_missed, 90, "Consul to miss the worker")
+    for keys in ("gossip", "tokens", "ca"):
+        server.run("nodeagent", "secrets", "rotate", keys, "--without", worker.name, timeout_s=120)
+    worker.boot()
+    assert "nodeagent install --secrets FILE" in wait_blocked(worker, "quorum")
+    files = userdata.files_of(server.sh("nodeagent user-data --role worker"))
+    [keys_file] = [file for file in files if file.path.endswith("/secrets.json")]
+    worker.write("/root/new.json", keys_file.text, 0o600)
+    worker.sh(printed("operations.md", "install --secrets", {"FILE": "/root/new.json"}))
+    follow(worker, "secrets", "while this node was away: (.*)")
+    follow(worker, "quorum", ASK_FOR_TOKEN)
+    cluster.wait_ready([server, worker])
+    assert json.loads(worker.sh("nodeagent timeline --json --boot 1"))["boots"] == [first_boot]
+
+
+def test_a_machine_that_was_removed_is_switched_on(server: Machine, worker: Machine) -> None:
+    cluster.edit_spec(server, reaper={"after": "10s"})
+    worker.kill()
+    wait_until(lambda: no_trace(server, worker.name), 300, "it to be removed")
+    cluster.edit_spec(server, reaper=None)
+    worker.boot()
+    follow(worker, "quorum", ASK_FOR_TOKEN)
+    cluster.wait_ready([server, worker])
+    assert cluster.swarm_nodes(server)[worker.name]["ID"] == cluster.swarm(worker)["NodeID"]
+
+
+#: Whichever it has: raft.db, or wal/wal-meta.db since Consul 1.20.
+DATABASE = f"$(find {paths.CONSUL_DATA}/raft -name '*.db')"
+OVERWRITE = f"dd if=/dev/zero of={DATABASE} bs=4096 count=4 conv=notrunc"
+
+
+def findings(machine: Machine) -> list[dict[str, Any]]:
+    """What `nodeagent diagnose` finds, the cause first."""
+    said = machine.run("nodeagent", "diagnose", "--json", check=False, timeout_s=60).stdout
+    return [check for check in json.loads(said)["checks"] if check["status"] in ("warn", "fail")]
+
+
+def finds(machine: Machine, words: str) -> bool | Waiting:
+    """Whether `nodeagent diagnose` finds something whose cause has these words."""
+    causes = [finding["cause"] for finding in findings(machine)]
+    return any(words in cause for cause in causes) or Waiting(causes)
+
+
+@pytest.fixture
+def stack(pair: list[Machine]) -> Iterator[None]:
+    backups.deploy(pair[0], "worker1")
+    backups.wait_stack(pair, "worker1")
+    yield
+    pair[0].sh("docker stack rm shop")
+
+
+@pytest.mark.usefixtures("stack")
+def test_the_only_servers_consul_cannot_read_its_database(server: Machine, worker: Machine) -> None:
+    """Each command that is typed was printed."""
+    swarm_id = cluster.swarm(server)["Cluster"]["ID"]
+    tasks = [backups.container(machine, "web") for machine in (server, worker)]
+    server.sh(f"systemctl stop {paths.CONSUL_UNIT}; {OVERWRITE}", timeout_s=60)
+    server.run("systemctl", "start", paths.CONSUL_UNIT, check=False)
+
+    def advice() -> str | Waiting:
+        first = findings(server)[:1]
+        fixes = [fix for finding in first for fix in finding["fix"]]
+        return fixes[0] if "nodeagent recover" in str(fixes[:1]) else Waiting(first)
+
+    assert wait_until(advice, 60, "diagnose to name the database").startswith(
+        "nodeagent recover  #"
+    )
+    command = printed_command(server)
+    assert command == "nodeagent recover --yes"
+    said = type_in(server, command)
+    assert f"Next, on each worker that is not ready: sudo rm {paths.NODE_TOKEN}" in said
+    assert cluster.swarm(server)["Cluster"]["ID"] == swarm_id
+
+    def way_back() -> str | Waiting:
+        sentence = str(cluster.status(server).get("sentence"))
+        named = re.search("tokens: worker1; .*on each of them: (.+)$", sentence)
+        return named[1] if named else Waiting(sentence)
+
+    printed = wait_until(way_back, 120, "the server to name its worker")
+    wait_until(functools.partial(finds, server, "lost its data"), 60, "diagnose there")
+    # Its Consul remembers for 30 s that there was a token.
+    wait_until(functools.partial(finds, worker, "lost all its data"), 90, "diagnose here")
+    worker.sh(printed)
+    cluster.wait_ready([server, worker])
+    assert [backups.container(machine, "web") for machine in (server, worker)] == tasks
+    assert sorted(cluster.swarm_nodes(server)) == ["server1", "worker1"]
+
+    def is_whole() -> bool | Waiting:
+        sentence = str(cluster.status(server).get("sentence"))
+        return "Consul has lost" not in sentence or Waiting(sentence)
+
+    wait_until(is_whole, 60, "the server to see that its worker is back")

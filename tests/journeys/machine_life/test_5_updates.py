@@ -1,0 +1,149 @@
+"""What docs/operations.md says of updates, beside Debian's other updaters."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from nodeagent import paths
+from nodeagent.errors import Exit
+from tests.lab import (
+    cluster,
+    images,
+    registry,
+)
+from tests.lab.flavours import flavour
+from tests.lab.host import Waiting, wait_until
+from tests.lab.lab import Lab, Machine
+from tests.lab.pages import printed
+from tests.lab.repositories import LIBRARY
+from tests.lab.updates import turn, version, wait_due, wait_turn_over
+
+
+def set_updates(machines: list[Machine], updates: dict[str, Any] | None) -> None:
+    for machine in machines:
+        cluster.edit_spec(machine, updates=updates)
+    cluster.wait_ready(machines)
+
+
+def of_the_page(**changes: object) -> dict[str, Any]:
+    return {**yaml.safe_load(printed("operations.md", "window: Sat"))["updates"], **changes}
+
+
+def this_hour() -> str:
+    """A window that opened a quarter of an hour ago, in UTC."""
+    begin, end = (time.gmtime(time.time() + seconds) for seconds in (-900, 2700))
+    return time.strftime("%a %H:%M-", begin) + time.strftime("%H:%M", end)
+
+
+def unattended(machine: Machine) -> str:
+    """What unattended-upgrades would install."""
+    machine.sh("apt-get --quiet update", timeout_s=60)
+    said = machine.sh("unattended-upgrade --dry-run --verbose 2>&1", check=False, timeout_s=180)
+    return said.partition("Packages that will be upgraded: ")[2].partition("\n")[0]
+
+
+def restarted_by_needrestart(machine: Machine) -> str:
+    """What it says that it would do, once containerd and journald were replaced."""
+    machine.sh(
+        "for p in /usr/bin/containerd /usr/lib/systemd/systemd-journald; do "
+        "cp -a $p $p.new; mv $p.new $p; done"
+    )
+    said = machine.sh("needrestart -l -r l -m a 2>&1", timeout_s=60)
+    return said.partition("Services to be restarted:")[2].partition("\n\n")[0]
+
+
+def test_without_updates_in_the_spec_nothing_is_done(pair: list[Machine]) -> None:
+    worker = pair[1]
+    refused = worker.run("nodeagent", "update", check=False)
+    assert (refused.returncode, "asks for no updates" in refused.stderr) == (Exit.BLOCKED, True)
+    assert "Starting" not in worker.journal(paths.UPDATE_UNIT)
+    assert "runc" in unattended(worker).split()
+    assert "containerd.service" in restarted_by_needrestart(worker)
+
+
+def test_other_updaters_leave_the_engine_alone(pair: list[Machine]) -> None:
+    worker = pair[1]
+    set_updates(pair, of_the_page(window="never"))
+    wait_due(pair[0], pair, LIBRARY)
+    upgraded = unattended(worker).split()
+    assert LIBRARY in upgraded
+    assert not {"docker.io", "containerd", "runc"} & set(upgraded)
+    restarted = restarted_by_needrestart(worker)
+    assert "journald" in restarted
+    assert "containerd.service" not in restarted
+
+
+def test_another_major_version_of_the_engine_is_only_named(pair: list[Machine]) -> None:
+    set_updates(pair, of_the_page(window="never"))
+    said = " ".join(pair[1].sh(printed("operations.md", "# look now").splitlines()[0]).split())
+    due, _, held = said.partition("worker1 goes without: ")
+    assert "docker.io" not in due
+    assert "docker.io 28." in held
+    assert "is another major version (for it: updates.engine)" in held
+
+
+def test_in_the_window_the_worker_is_updated_and_the_only_server_is_not(
+    pair: list[Machine],
+) -> None:
+    """No reboot, as the spec says; the worker is paused again, and its own container has stayed."""
+    server, worker = pair
+    server.sh(f"docker node update --availability pause {worker.name}")
+    worker.sh(f"docker run --detach --restart always --name own {cluster.BOX_IMAGE} sleep 9999")
+    boot = worker.read(str(paths.BOOT_ID))
+    set_updates(pair, of_the_page(window=this_hour(), packages=["security"], reboot="never"))
+    wait_turn_over(server, 0)
+    assert (version(server, LIBRARY), version(worker, LIBRARY)) == ("1", "2")
+    assert f"drain {worker.name}" in server.journal("nodeagent")
+    assert cluster.swarm_nodes(server)[worker.name]["Availability"] == "Pause"
+    assert worker.sh("docker ps --format {{.Names}}") == "own"
+    assert worker.read(str(paths.BOOT_ID)) == boot
+    assert "to begin now:" in server.sh("nodeagent update", timeout_s=120)
+    assert turn(server)["node"] == ""
+    server.sh(f"docker node update --availability active {worker.name}")
+
+
+def test_both_get_a_newer_engine_and_a_newer_consul(
+    lab: Lab, pair: list[Machine], tmp_path: Path
+) -> None:
+    """The newer Consul is a stand-in: the same program in another image."""
+    server, engine = pair[0], flavour("sid").debians_engine
+    registry.push(
+        lab, registry.rebuilt(images.consul_archive(), tmp_path / "consul.tar"), registry.CONSUL
+    )
+    major = int(engine.partition(".")[0])
+    set_updates(pair, {"window": "never", "packages": ["engine", "consul"], "engine": major})
+    programs = {machine.read(str(paths.CONSUL_BINARY_OF)) for machine in pair}
+    wait_due(server, pair, "docker.io", registry.CONSUL)
+    server.run("nodeagent", "update", "--now")
+
+    def are_updated() -> bool | Waiting:
+        steps = [cluster.status(machine).get("steps", {}) for machine in pair]
+        said = [
+            each.get(name, {}).get("sentence", "")
+            for each in steps
+            for name in ("engine", "updates")
+        ]
+        expected = [f"Docker Engine {engine}", "none is due here"] * len(pair)
+        return all(map(str.startswith, said, expected)) or Waiting(said)
+
+    wait_until(are_updated, 400, "both turns to be over")
+    assert programs.isdisjoint(machine.read(str(paths.CONSUL_BINARY_OF)) for machine in pair)
+
+
+@pytest.mark.ends_cluster
+def test_the_files_for_other_updaters_go_with_the_key_and_with_a_reset(worker: Machine) -> None:
+    set_updates([worker], {"window": "never"})
+    files = [printed("operations.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
+    find = f"ls {' '.join(files)} 2>/dev/null || :"
+    assert worker.sh(find).split() == files
+    set_updates([worker], None)
+    assert worker.sh(find) == ""
+    set_updates([worker], {"window": "never"})
+    assert worker.sh(find).split() == files
+    worker.sh("nodeagent leave; nodeagent reset", timeout_s=240)
+    assert worker.sh(find) == ""

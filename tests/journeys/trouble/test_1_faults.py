@@ -1,0 +1,39 @@
+"""Nothing is blamed on a new machine, and on a broken one the first finding is the cause."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lab import (
+    cluster,
+)
+from tests.lab.diagnosis import be_well, diagnose
+from tests.lab.fault_table import BY_NAME, IN_THE_GATE, assert_named_and_mend
+from tests.lab.lab import Machine
+from tests.lab.looks import Looks
+
+
+@pytest.mark.usefixtures("site")
+def test_new_machines_are_not_blamed(first_looks: list[Looks]) -> None:
+    assert [looks.blamed for looks in first_looks] == [[], []]
+    assert sum(looks.outcomes["converging"] for looks in first_looks) > 0
+
+
+@pytest.mark.parametrize("name", IN_THE_GATE)
+def test_the_first_finding_is_the_cause(server: Machine, worker: Machine, name: str) -> None:
+    fault = BY_NAME[name]
+    machine = {"server": server, "worker": worker}[fault.on]
+    assert_named_and_mend(machine, fault)
+    cluster.wait_ready([machine])
+    be_well(machine, 180)
+
+
+def test_a_muted_check_blames_nothing(worker: Machine) -> None:
+    worker.sh("systemctl disable --quiet nodeagent")
+    try:
+        assert diagnose(worker)[1]["verdict"]["check"] == "unit.agent"
+        cluster.edit_spec(worker, diagnose={"mute": ["unit.agent"]})
+        be_well(worker, 60)
+    finally:
+        worker.sh("systemctl enable --quiet nodeagent")
+        cluster.edit_spec(worker, diagnose=None)

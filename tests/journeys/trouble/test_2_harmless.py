@@ -1,0 +1,140 @@
+"""`diagnose` answers whatever hangs, and changes nothing; on a real machine."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from tests.lab import (
+    cluster,
+    host,
+)
+from tests.lab.diagnosis import paused, remember
+from tests.lab.lab import Machine
+from tests.lab.units import engine_pid
+
+UNITS = f"{paths.AGENT_UNIT} docker.socket {paths.ENGINE_UNIT} {paths.CONSUL_UNIT}"
+
+
+@pytest.fixture
+def node(server: Machine) -> Iterator[Machine]:
+    """The server, paused, so that its agent does not mend what is done to it."""
+    remember(server)  # without a picture of the node while it is well, nothing is tried
+    with paused(server):
+        yield server
+
+
+def ask(machine: Machine, *around: str) -> dict[str, Any]:
+    done = machine.run(*around, "nodeagent", "diagnose", "--json", check=False, timeout_s=20)
+    assert "Traceback" not in done.stdout + done.stderr, done.stderr
+    said = dict(json.loads(done.stdout))
+    assert not [row for row in said["checks"] if row["status"] == "crash"], said
+    assert not [why for why in said["unknown"].values() if why.startswith("bug")], said
+    return said
+
+
+def test_with_everything_hung(node: Machine) -> None:
+    pids = f"{cluster.consul_pid(node)} {engine_pid(node)}"
+    node.sh(f"kill -STOP {pids}")
+    try:
+        assert ask(node)["verdict"]["outcome"] == "fail"
+    finally:
+        node.sh(f"kill -CONT {pids}")
+
+
+def test_with_every_socket_black_holed(node: Machine) -> None:
+    rule = "-p tcp -j DROP"
+    node.sh(f"iptables -I INPUT {rule}; iptables -I INPUT -p udp -j DROP")
+    try:
+        assert ask(node)["verdict"]["outcome"] == "fail"
+    finally:
+        node.sh(f"iptables -D INPUT {rule}; iptables -D INPUT -p udp -j DROP")
+
+
+def test_with_a_root_that_cannot_be_written_to(node: Machine) -> None:
+    said = ask(node, "unshare", "-m", "sh", "-c", 'mount -o remount,bind,ro / && exec "$@"', "-")
+    assert said["checks"]
+
+
+def test_without_root(node: Machine) -> None:
+    said = ask(node, "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--")
+    assert said["verdict"]["outcome"] in ("incomplete", "ok")
+    assert "run.root" in {row["id"] for row in said["checks"] if row["status"] == "info"}
+
+
+@contextlib.contextmanager
+def all_stopped(machine: Machine) -> Iterator[None]:
+    machine.run("systemctl", "stop", *UNITS.split(), timeout_s=120)
+    try:
+        yield
+    finally:
+        machine.run("systemctl", "start", *reversed(UNITS.split()), timeout_s=120)
+
+
+def test_with_everything_stopped_it_changes_nothing(node: Machine) -> None:
+    """No file, no process, and no unit that a socket would have started."""
+    with all_stopped(node):
+        stamp = "/run/before-diagnose"
+        node.sh(f"touch {stamp}")
+        processes = "ps -eo pid,comm --no-headers | grep -v -e 'ps$' -e 'kworker' -e 'nsenter'"
+        before = set(node.sh(processes).splitlines())
+        assert ask(node)["verdict"]["outcome"] == "fail"
+        after = set(node.sh(processes).splitlines())
+        changed = node.sh(
+            f"find / -xdev -newer {stamp} -not -path '/proc/*' -not -path '*/log/journal/*' "
+            "-not -path '/tmp*' -not -type d; "
+            f"find /run /var/lib/docker -newer {stamp} -not -path '*journal*' "
+            "-not -path '*/exec/containerd/*' -not -type d"
+        ).splitlines()
+        assert [path for path in changed if not re.search(r"/run/systemd/|/run/udev", path)] == []
+        started = {line.split(maxsplit=1)[1] for line in after - before}
+        assert not started & {"dockerd", "consul", "containerd", "nodeagent"}
+        for unit in UNITS.split():
+            state = node.run("systemctl", "is-active", unit, check=False).stdout.strip()
+            assert state in ("inactive", "failed"), unit
+
+
+def test_its_system_calls_change_nothing(node: Machine) -> None:
+    """Traced from outside: no file is opened for writing but pipes and /dev/null, none made."""
+    calls = "openat,open,creat,unlink,unlinkat,rename,renameat2,mkdir,mkdirat,chmod,fchmodat,bind"
+    trace = node.directory / "trace"
+    words = node._enter("/usr/bin/env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+    traced = ("nodeagent", "diagnose", "--json")
+    host.run(
+        "strace",
+        "-f",
+        "-qq",
+        "-o",
+        trace,
+        "-e",
+        f"trace={calls}",
+        *words,
+        *traced,
+        timeout_s=120,
+        check=False,
+    )
+    lines = trace.read_text("utf-8", "replace").splitlines()
+    assert len(lines) > 100
+    ours = lines[next(at for at, line in enumerate(lines) if "/opt/nodeagent" in line) :]
+    writes = [
+        line
+        for line in ours
+        if re.search(
+            r"O_(?:WRONLY|RDWR|CREAT|TRUNC|APPEND)|^\d+ +(?:unlink|rename|mkdir|chmod|creat|bind)",
+            line,
+        )
+        and "/dev/null" not in line
+        and "O_TMPFILE" not in line  # the trial of a disk: a file that never has a name
+        and "NETLINK" not in line
+        and "sun_path=@" not in line  # systemctl names its end of the call
+        # urllib3 sees by a socket that it closes at once whether this machine has IPv6.
+        and "htons(0)" not in line
+        and "ENOENT" not in line
+    ]
+    assert writes == []

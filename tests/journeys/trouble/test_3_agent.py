@@ -1,0 +1,45 @@
+"""What the agent does by itself, once a trouble has lasted; its waits are shortened for that."""
+
+from __future__ import annotations
+
+from nodeagent import paths
+from tests.lab import (
+    backups,
+    cluster,
+)
+from tests.lab.diagnosis import be_well
+from tests.lab.fault_table import BY_NAME
+from tests.lab.hangs import wait_says
+from tests.lab.host import Waiting, wait_until
+from tests.lab.lab import Machine
+
+
+def test_a_consul_that_hangs_is_named_and_then_restarted(server: Machine) -> None:
+    with cluster.shorter_waits([server], {"steps.consul.HUNG_S": 25}):
+        hung = cluster.consul_pid(server)
+        server.sh(f"kill -STOP {hung}; systemctl restart nodeagent", timeout_s=90)
+        wait_says(server, "Consul to answer: it hangs")
+        wait_until(lambda: cluster.consul_pid(server) not in (0, hung), 180, "another Consul")
+
+
+def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) -> None:
+    def is_named() -> bool | Waiting:
+        said = cluster.status(worker)
+        is_it = said.get("diagnosis", "").startswith("BROKEN unit.docker: ")
+        return is_it or Waiting(f"{said.get('sentence')}; {said.get('diagnosis')}")
+
+    fault = BY_NAME["docker-masked"]
+    with cluster.shorter_waits([worker], {"agent.daemon.STUCK_S": 5}):
+        fault.inject(worker)
+        try:
+            wait_until(is_named, 180, "the cause to be named")
+        finally:
+            fault.mend(worker)
+
+
+def test_it_has_a_picture_taken_of_a_node_that_is_well(server: Machine) -> None:
+    be_well(server, 150)
+    server.sh(f"rm -f {paths.PICTURES}")
+    with cluster.shorter_waits([server], {"agent.pictures.READY_S": 1}):
+        wait_until(cluster.inside(server, str(paths.PICTURES)).exists, 120, "a picture")
+        backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen well")

@@ -1,0 +1,53 @@
+"""`diagnose` compares a node with itself when it was well, and its advice takes the change back."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from nodeagent import paths
+from tests.lab.diagnosis import be_well, remember
+from tests.lab.lab import Machine
+from tests.lab.troubles import IN_THE_GATE, TROUBLES, assert_named_and_taken_back, furnish
+
+
+@pytest.fixture(scope="module", autouse=True)
+def furnished(pair: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> None:
+    furnish(pair, tmp_path_factory.mktemp("source"))
+
+
+@pytest.mark.parametrize("name", IN_THE_GATE)
+def test_the_change_is_named_and_taken_back(worker: Machine, name: str) -> None:
+    [trouble] = [each for each in TROUBLES if each.name == name]
+    assert_named_and_taken_back(worker, trouble)
+
+
+def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
+    server, worker = pair
+    remember(worker)
+    assert f"{worker.name}: no changes since it was last seen well" in worker.sh(
+        "nodeagent changes"
+    )
+    worker.sh("echo password=canary-4711 >/etc/apt/mine; echo canary-0815 >/etc/mine")
+    worker.sh("iptables -A INPUT -p tcp --dport 999 -j DROP")
+    expected = {
+        "/etc/apt/mine is new",
+        "/etc/mine is new",
+        "firewall: iptables -t filter -A INPUT -p tcp -m tcp --dport 999 -j DROP is new",
+    }
+
+    def listed(machine: Machine, options: str = "") -> set[str]:
+        nodes = json.loads(machine.sh(f"nodeagent changes --json {options}"))["nodes"]
+        [node] = [node for node in nodes if node["node"] == worker.name]
+        return {change["sentence"] for change in node["changes"]}
+
+    assert listed(worker) == expected
+    be_well(worker, 30)  # none of it does any harm
+    worker.sh("nodeagent picture", timeout_s=120)
+    assert listed(worker) == set()
+    assert listed(worker, "--since 1h") > expected
+    assert listed(server, "--cluster") >= expected
+    assert "canary" not in worker.read(str(paths.PICTURES))
+    assert worker.sh(f"stat -c %a {paths.PICTURES}") == "600"
+    print(worker.sh("nodeagent changes --since 1h"), server.sh("nodeagent changes --cluster"))

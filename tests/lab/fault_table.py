@@ -1,0 +1,64 @@
+"""All faults of tests/lab/faults, and the way in which one of them is tried."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from typing import Any
+
+from tests.lab import faults
+from tests.lab.diagnosis import diagnose, paused
+from tests.lab.faults import Fault
+from tests.lab.host import Waiting, wait_until
+from tests.lab.lab import Machine
+
+#: Those of one kind of machine stand together, for the machines of one kind run at a time.
+FAULTS: list[Fault] = sorted(
+    (
+        fault
+        for module in sorted(each.name for each in pkgutil.iter_modules(faults.__path__))
+        for fault in importlib.import_module(f"tests.lab.faults.{module}").FAULTS
+    ),
+    key=lambda fault: ("trio", "classic", "worker", "server").index(fault.on),
+)
+PLACES = {"server-d1": "10.10.6.11", "worker-d1": "10.10.6.21"}
+
+
+#: Those that the gate tries: one or two for each source of facts. The campaign has all others.
+IN_THE_GATE = (
+    *("route-forbidden", "firewall-policy", "firewall-in-the-legacy-tables", "ip-forward-off"),
+    *("resolver-dead", "disk-full", "clock-behind-its-files", "machine-id-emptied"),
+    *("consul-stopped", "consul-sigstop", "consul-config-comma", "consul-token-wrong"),
+    *("consul-certificate-expired", "foreign-on-8500", "daemon-json-trailing-comma"),
+    *("daemon-json-hosts-twice", "engine-chains-flushed", "containerd-stopped", "docker-masked"),
+    *(
+        "container-in-a-loop",
+        "swarm-drained",
+        "agent-stopped",
+        "secrets-readable",
+        "cloud-init-errors",
+    ),
+)
+BY_NAME = {fault.name: fault for fault in FAULTS}
+
+
+def assert_named_and_mend(machine: Machine, fault: Fault) -> None:
+    """Inject a fault into a node that is well; the first finding has to be its cause."""
+    said = None
+
+    def found() -> dict[str, Any] | Waiting:
+        answer = diagnose(machine)[1]
+        first = answer["verdict"]
+        assert first["check"] not in fault.naive, [first, answer["unknown"]]
+        is_right = first["check"] == fault.check and fault.words in first["cause"]
+        return answer if is_right else Waiting(first)
+
+    with paused(machine, really=fault.is_paused):
+        # systemd refuses a fourth start in a minute, and no person types as fast as this file.
+        machine.sh("systemctl reset-failed docker.service", check=False)
+        try:
+            fault.inject(machine)
+            said = wait_until(found, 180, f"diagnose to name {fault.check}: {fault.words}")
+            print(f"\n{fault.name}: {said['verdict']['sentence']}")
+        finally:
+            fault.mend(machine, said)

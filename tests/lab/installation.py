@@ -1,0 +1,84 @@
+"""First boots that fail, or that have to install an Engine."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from nodeagent.operations import userdata
+from tests.lab import cluster, host
+from tests.lab.lab import Lab, Machine
+
+TOLD = "/var/log/cloud-init-output.log"
+
+
+@contextmanager
+def booted(
+    lab: Lab,
+    name: str,
+    address: str,
+    data: Mapping[str, Any] | None = None,
+    layers: tuple[Path, ...] = (),
+    state: Path | None = None,
+) -> Iterator[Machine]:
+    """A machine with a server's user-data (or none), switched on and destroyed in the end.
+
+    `state` is what its /var/lib/nodeagent holds before the first boot.
+    """
+    text = cluster.user_data(data, "server") if data else "#cloud-config\n{}\n"
+    machine = lab.machine(name, address=address, user_data=text, layers=layers)
+    try:
+        if state:
+            shutil.copytree(state, machine.state, dirs_exist_ok=True)
+        machine.boot()
+        yield machine
+    finally:
+        machine.destroy()
+
+
+def refused(machine: Machine) -> str:
+    """The one sentence that the bootstrap ended with; cloud-init calls the boot a failure."""
+    result = machine.wait_cloud_init()
+    assert "(nodeagent)" in str(result["errors"])
+    said = machine.run("cloud-init", "status", check=False)
+    assert (said.returncode, said.stdout) == (1, "status: error\n")
+    lines = machine.read(TOLD).splitlines()
+    (sentence,) = [line for line in lines if line.startswith("nodeagent: could not be installed")]
+    assert "Traceback" not in "\n".join(lines)
+    return sentence
+
+
+def assert_nothing_is_installed(machine: Machine) -> None:
+    names = ("node.yaml", "secrets.json", "bootstrap.json", "bootstrap.py")
+    staged = {str(userdata.STAGE / name) for name in names}
+    assert set(machine.sh("find /opt/nodeagent -type f").splitlines()) == staged
+    assert machine.sh(f"stat -c %a {userdata.STAGE}/secrets.json") == "600"
+    assert (
+        machine.sh("find /etc /usr/local /root /var/lib -name '*nodeagent*' -not -path '*/cloud/*'")
+        == ""
+    )
+
+
+GO_ON = "/root/go-on"
+#: Has apt stop when all is unpacked and nothing is set up, until that file is there.
+HOLD_APT = f"""#!/bin/sh
+[ "$DPKG_HOOK_ACTION" = configure ] && [ -e /usr/sbin/dockerd ] || exit 0
+touch /run/held
+until [ -e {GO_ON} ]; do sleep 0.1; done
+"""
+
+
+def wait_for(machine: Machine, step: str, state: str) -> dict[str, str]:
+    def result() -> dict[str, str] | host.Waiting:
+        status = cluster.status(machine)
+        found = status.get("steps", {}).get(step, {})
+        return dict(found) if found.get("state") == state else host.Waiting(status)
+
+    return host.wait_until(result, 120, f"{step} to be {state}")
+
+
+def engine_starts(machine: Machine) -> int:
+    return machine.sh("journalctl -b -u docker.service").count('msg="Starting up"')
