@@ -754,7 +754,7 @@ def test_nobody_can_read_what_a_check_was_answered(real_rig: Rig) -> None:
 
         def output() -> str | Waiting:
             [check] = Nobody().get("http://127.0.0.1:8500/v1/health/checks/nginx").body or [{}]
-            return check.get("Output") or Waiting("nothing yet")
+            return check.get("Output") or Waiting(check)
 
         said = wait_until(output, SETTLE_S, "the check's answer")
         server.shutdown()

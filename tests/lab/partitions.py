@@ -48,7 +48,9 @@ def raft_peers(server: Machine) -> set[str]:
 
 
 def leader(server: Machine) -> str:
-    return server.sh("curl -sf http://127.0.0.1:8500/v1/status/leader").strip('"').split(":")[0]
+    """The address of Consul's leader; "" while there is none, or this Consul does not listen."""
+    said = server.sh("curl -sf http://127.0.0.1:8500/v1/status/leader", check=False)
+    return said.strip('"').split(":")[0]
 
 
 def wait_led_by(rest: list[Machine]) -> None:
