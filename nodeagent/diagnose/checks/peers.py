@@ -10,8 +10,9 @@ of nodes that could not join; once such a node is alive in gossip, its old lines
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from nodeagent import paths
@@ -458,9 +459,15 @@ CALLS_ELECTION = (
 )
 ELECTIONS = 5  # in so short a time are no accident
 ELECTIONS_S = 600
-#: A server that has no leader, as at a new address, asks for votes every second or two. That is
-#: one incident, and is over when it has not asked for this long.
-ONE_INCIDENT_S = 30
+#: A server that has no leader, as at a new address or while it leaves, asks for votes every second
+#: or two. Requests that follow each other so closely are no elections of their own.
+REPEATED_WITHIN_S = 5
+OVER_AFTER_S = 30  # without another such request
+
+
+def _are_repetitions_that_ended(times: Sequence[float], now: float) -> bool:
+    shortest_gap_s = min(later - earlier for earlier, later in itertools.pairwise(times))
+    return shortest_gap_s < REPEATED_WITHIN_S and now - times[-1] > OVER_AFTER_S
 
 
 def _elections(facts: Facts) -> Iterator[Finding]:
@@ -472,7 +479,7 @@ def _elections(facts: Facts) -> Iterator[Finding]:
         since = facts[CLOCK]["now"] - ELECTIONS_S
         if not re.search(CALLS_ELECTION, message) or len(times) < ELECTIONS or times[0] < since:
             continue
-        if times[-1] - times[0] < ONE_INCIDENT_S < facts[CLOCK]["now"] - times[-1]:
+        if _are_repetitions_that_ended(times, facts[CLOCK]["now"]):
             continue
         caller = re.search(rf"from=({ADDRESS.pattern})", message)
         name = "this server"

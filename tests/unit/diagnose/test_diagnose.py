@@ -616,13 +616,21 @@ def test_restarts_of_consul_are_no_elections_that_somebody_called() -> None:
     assert verdict.outcome == "ok"
 
 
-@pytest.mark.parametrize(("ago_s", "is_blamed"), [(2, True), (40, False)])
-def test_a_server_that_was_without_its_leader_once_is_blamed_while_that_lasts(
-    ago_s: int, is_blamed: bool
+@pytest.mark.parametrize(
+    ("ages_s", "is_blamed"),
+    [
+        pytest.param((10, 8, 6, 4, 2), True, id="it-still-asks"),
+        pytest.param((48, 46, 44, 42, 40), False, id="it-has-moved"),
+        pytest.param((190, 45, 43, 42, 40), False, id="it-has-moved-and-then-left"),
+        pytest.param((400, 300, 200, 100, 40), True, id="five-elections"),
+    ],
+)
+def test_repeated_requests_for_votes_are_blamed_only_while_they_last(
+    ages_s: tuple[int, ...], is_blamed: bool
 ) -> None:
-    """The real Consul asks so often after its machine has got another address."""
+    """The real Consul asks every second or two while it has no leader."""
     entry = elections(f"{ELECTION}10.10.0.12:8300")
-    entry["times"] = [NOW - ago_s - 2 * number for number in (4, 3, 2, 1, 0)]
+    entry["times"] = [NOW - age_s for age_s in ages_s]
     changes = {"consul.log": alter(entries=[entry])}
     verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert (verdict.outcome != "ok") == is_blamed
