@@ -8,15 +8,15 @@ from collections.abc import Mapping
 FIRST = "first_cluster"
 #: In seconds of the clock, beside two other journeys on two processors. The longest begin first.
 BUDGETS_S: Mapping[str, int] = {
-    "under_load": 1400,
-    "loss": 1350,
-    "trouble": 950,
-    "security": 900,
-    "machine_life": 880,
-    "classic": 550,
-    "applications": 500,
-    "adoption": 480,
-    "installation": 450,
-    "engines": 400,
-    FIRST: 250,
+    "loss": 1400,
+    "under_load": 1150,
+    "trouble": 1000,
+    "security": 850,
+    "machine_life": 800,
+    "applications": 450,
+    "classic": 400,
+    "installation": 380,
+    "adoption": 350,
+    "engines": 300,
+    FIRST: 280,
 }

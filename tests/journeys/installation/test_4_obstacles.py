@@ -29,6 +29,7 @@ SPEC = "/etc/nodeagent/node.yaml"
 KEPT = (
     "find /etc /opt/nodeagent /var/lib/nodeagent /usr/local -xdev -type f "
     "-not -path /etc/nodeagent/node.yaml -not -path '/var/lib/nodeagent/engine/*' "
+    "-not -name '*.pyc' "  # a new machine compiles its modules meanwhile
     "-not -path '/var/lib/nodeagent/consul/data/*' -printf '%p %i %T@ %s\\n' | sort"
 )
 # What stands there before Consul is looked at.
