@@ -17,6 +17,7 @@ import pytest
 from tests.lab import cluster
 from tests.lab.diagnosis import be_well
 from tests.lab.host import LabError
+from tests.lab.lab import Machine
 from tests.lab.membership import wait_listed_ready
 from tests.lab.sites import Site
 
@@ -82,3 +83,25 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
         if item.stash.get(_NEEDS_NEW_CLUSTER, False):
             fixture, request = item.config.stash[_SITE]
             fixture.finish(request)
+
+
+@pytest.fixture(scope="module")
+def four(site: Site) -> list[Machine]:
+    """The three servers of a journey that has so many, and then its worker."""
+    return site.all
+
+
+@pytest.fixture(scope="module")
+def pair(site: Site) -> list[Machine]:
+    """The server and the worker of a journey that has two machines."""
+    return site.all
+
+
+@pytest.fixture
+def server(pair: list[Machine]) -> Machine:
+    return pair[0]
+
+
+@pytest.fixture
+def worker(pair: list[Machine]) -> Machine:
+    return pair[1]

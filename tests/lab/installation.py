@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.operations import userdata
-from tests.lab import cluster, host
+from tests.lab import cluster, host, images
+from tests.lab.flavours import flavour
 from tests.lab.lab import Lab, Machine
 
 TOLD = "/var/log/cloud-init-output.log"
@@ -82,3 +83,27 @@ def wait_for(machine: Machine, step: str, state: str) -> dict[str, str]:
 
 def engine_starts(machine: Machine) -> int:
     return machine.sh("journalctl -b -u docker.service").count('msg="Starting up"')
+
+
+@contextmanager
+def while_apt_is_held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
+    """A machine without an Engine, whose agent has done all that it can while apt is held."""
+    machine = lab.machine(
+        "ways-plain", address="10.10.0.48", user_data=cluster.user_data(data, "server")
+    )
+    try:
+        plain = flavour("trixie")
+        inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+        host.run(*inside, "dpkg", "--purge", *plain.packages, timeout_s=60)
+        served = lab.serve(images.repository(plain.packages, plain.suite))
+        for path in (machine.root / "etc/apt/sources.list.d").iterdir():
+            path.unlink()
+        (machine.root / "etc/apt/sources.list").write_text(f"deb [trusted=yes] {served} ./\n")
+        machine.write("/usr/local/bin/hold-apt", HOLD_APT, 0o755)
+        machine.write("/etc/dpkg/dpkg.cfg.d/hold", "pre-invoke=/usr/local/bin/hold-apt\n")
+        machine.boot()
+        wait_for(machine, "access", "done")
+        host.wait_until(cluster.inside(machine, "/run/held").exists, 60, "apt to be held")
+        yield machine
+    finally:
+        machine.destroy()

@@ -41,7 +41,7 @@ def noted(key):
 
 def wait(expected):
     while resolves() != expected:
-        time.sleep(0.002)
+        time.sleep(0.002)  # DNS tells of no change: it is asked again, which sets the precision
     return time.time()
 
 late = {"start": [], "stop": []}

@@ -69,19 +69,3 @@ def site(lab: Lab, authority: Path, tmp_path_factory: pytest.TempPathFactory) ->
         made.boot(made.all)
         mtu.wait_mtu(made.all, 1450)
         yield made
-
-
-@pytest.fixture(scope="package")
-def pair(site: Site) -> list[Machine]:
-    """The server and the worker."""
-    return site.all
-
-
-@pytest.fixture
-def server(pair: list[Machine]) -> Machine:
-    return pair[0]
-
-
-@pytest.fixture
-def worker(pair: list[Machine]) -> Machine:
-    return pair[1]

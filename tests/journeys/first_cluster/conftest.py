@@ -10,7 +10,7 @@ from tests.lab import (
     cluster,
     sites,
 )
-from tests.lab.lab import Lab, Machine
+from tests.lab.lab import Lab
 from tests.lab.sites import Site
 
 SRV = "_consul._tcp.names.lab"
@@ -23,9 +23,3 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with sites.site(lab, tmp_path_factory.mktemp("owner"), join=[SRV]) as made:
         made.begin({**cluster.SERVERS, **cluster.WORKERS})
         yield made
-
-
-@pytest.fixture(scope="package")
-def four(site: Site) -> list[Machine]:
-    """The three servers, and then the worker."""
-    return site.all

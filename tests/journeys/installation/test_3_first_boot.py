@@ -10,19 +10,16 @@ import pytest
 from nodeagent import paths
 from tests.lab import (
     cluster,
-    host,
-    images,
 )
-from tests.lab.flavours import flavour
 from tests.lab.installation import (
     GO_ON,
-    HOLD_APT,
     TOLD,
     assert_nothing_is_installed,
     booted,
     engine_starts,
     refused,
     wait_for,
+    while_apt_is_held,
 )
 from tests.lab.lab import Lab, Machine
 
@@ -49,26 +46,8 @@ def test_a_program_with_a_wrong_digest_is_not_run(lab: Lab, data: dict[str, Any]
 
 @pytest.fixture
 def held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
-    """A machine without an Engine, whose agent has done all that it can while apt is held."""
-    machine = lab.machine(
-        "ways-plain", address="10.10.0.48", user_data=cluster.user_data(data, "server")
-    )
-    try:
-        plain = flavour("trixie")
-        inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
-        host.run(*inside, "dpkg", "--purge", *plain.packages, timeout_s=60)
-        served = lab.serve(images.repository(plain.packages, plain.suite))
-        for path in (machine.root / "etc/apt/sources.list.d").iterdir():
-            path.unlink()
-        (machine.root / "etc/apt/sources.list").write_text(f"deb [trusted=yes] {served} ./\n")
-        machine.write("/usr/local/bin/hold-apt", HOLD_APT, 0o755)
-        machine.write("/etc/dpkg/dpkg.cfg.d/hold", "pre-invoke=/usr/local/bin/hold-apt\n")
-        machine.boot()
-        wait_for(machine, "access", "done")
-        host.wait_until(cluster.inside(machine, "/run/held").exists, 60, "apt to be held")
+    with while_apt_is_held(lab, data) as machine:
         yield machine
-    finally:
-        machine.destroy()
 
 
 def test_a_machine_without_an_engine_gets_one_while_consul_elects(held: Machine) -> None:

@@ -13,7 +13,7 @@ from tests.lab import (
     repositories,
     sites,
 )
-from tests.lab.lab import Lab, Machine
+from tests.lab.lab import Lab
 from tests.lab.sites import Site
 
 IN_ZONE = "[Manager]\nDefaultEnvironment=TZ="
@@ -44,19 +44,3 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         made.boot(made.all)
         cluster.wait_ready(made.all)
         yield made
-
-
-@pytest.fixture(scope="package")
-def pair(site: Site) -> list[Machine]:
-    """The server and the worker."""
-    return site.all
-
-
-@pytest.fixture
-def server(pair: list[Machine]) -> Machine:
-    return pair[0]
-
-
-@pytest.fixture
-def worker(pair: list[Machine]) -> Machine:
-    return pair[1]

@@ -22,12 +22,6 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield made
 
 
-@pytest.fixture(scope="package")
-def four(site: Site) -> list[Machine]:
-    """The three servers, and then the worker."""
-    return site.all
-
-
 @pytest.fixture(scope="module")
 def loot(four: list[Machine]) -> Loot:
     return search_worker(four[-1])

@@ -12,7 +12,7 @@ from tests.lab import (
 )
 from tests.lab.diagnosis import be_well
 from tests.lab.fault_table import PLACES
-from tests.lab.lab import Lab, Machine
+from tests.lab.lab import Lab
 from tests.lab.looks import Looks, looking
 from tests.lab.sites import Site
 
@@ -36,19 +36,3 @@ def site(
                 be_well(machine, 180)
         first_looks[:] = looks
         yield made
-
-
-@pytest.fixture(scope="package")
-def pair(site: Site) -> list[Machine]:
-    """The server and the worker."""
-    return site.all
-
-
-@pytest.fixture
-def server(pair: list[Machine]) -> Machine:
-    return pair[0]
-
-
-@pytest.fixture
-def worker(pair: list[Machine]) -> Machine:
-    return pair[1]
