@@ -14,7 +14,16 @@ from xml.etree import ElementTree
 PROJECT = Path(__file__).parents[2]
 PAGE = PROJECT / "docs/campaigns.md"
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init__.py"))
-TWO_STREAMS = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
+STREAMS = ("-n", "3", "--dist", "loadgroup", "--no-loadscope-reorder")  # as in the gate
+#: Long files begin first, so that no stream has one of them left when the others have ended.
+LONGEST = {
+    "chaos": ("test_restore", "test_kills", "test_members", "test_recover", "test_hung"),
+    "diagnose": ("test_diagnose", "test_ordinary_week"),
+    "pages": ("test_production", "test_quick_start", "test_readme"),
+    "scale": ("test_group",),
+    "upgrades": ("test_adopt", "test_updates", "test_drain", "test_moves", "test_upgrade"),
+    "versions": ("test_engine_options", "test_install_ways", "test_rolling"),
+}
 #: The unit tests that are marked `full` belong to these campaigns.
 UNIT_TESTS = {
     "chaos": ("tests/unit", "--ignore=tests/unit/project"),
@@ -24,6 +33,13 @@ UNIT_TESTS = {
 
 def git(*words: str) -> str:
     return subprocess.check_output(["git", *words], cwd=PROJECT, text=True).strip()
+
+
+def files_of(name: str) -> list[Path]:
+    """The campaign's files of tests, in the order in which they begin."""
+    folder = Path(__file__).with_name(name)
+    first = [folder / f"{stem}.py" for stem in LONGEST.get(name, ())]
+    return first + sorted(set(folder.glob("test_*.py")) - set(first))
 
 
 def result_of(report: Path) -> str:
@@ -59,8 +75,8 @@ def main(words: list[str]) -> int:
     commit = git("rev-parse", "--short=8", "HEAD")
     if git("status", "--porcelain", "--", ".", f":!{PAGE.relative_to(PROJECT)}"):
         commit += " with changes"
-    streams = () if name == "vms" else TWO_STREAMS  # an emulated machine takes both processors
-    tests = (f"tests/campaigns/{name}", *UNIT_TESTS.get(name, ()))
+    streams = () if name == "vms" else STREAMS  # an emulated machine takes both processors
+    tests = (*map(str, files_of(name)), *UNIT_TESTS.get(name, ()))
     began = time.monotonic()
     with tempfile.TemporaryDirectory() as scratch:
         report = Path(scratch, "report.xml")
