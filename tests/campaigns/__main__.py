@@ -18,7 +18,7 @@ STREAMS = ("-n", "3", "--dist", "loadgroup", "--no-loadscope-reorder")  # as in 
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
     "chaos": ("test_restore", "test_kills", "test_members", "test_recover", "test_hung"),
-    "diagnose": ("test_diagnose", "test_ordinary_week"),
+    "diagnose": ("test_faults", "test_diagnose", "test_ordinary_week"),
     "pages": ("test_production", "test_quick_start", "test_readme"),
     "scale": ("test_group",),
     "upgrades": ("test_adopt", "test_updates", "test_drain", "test_moves", "test_upgrade"),

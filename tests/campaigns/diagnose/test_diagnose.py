@@ -1,4 +1,4 @@
-"""The first finding of `diagnose` is the cause, on machines that are really broken."""
+"""`diagnose` with two faults at once, with unforeseen ones, and on nodes that have none."""
 
 from __future__ import annotations
 
@@ -12,104 +12,16 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.spec.engine_options import DRIVER_MTU
+from tests.campaigns.diagnose.nodes import OTHERS, Nodes
 from tests.lab import cluster, images
 from tests.lab.diagnosis import be_well, diagnose, paused
-from tests.lab.fault_table import BY_NAME, FAULTS, IN_THE_GATE, PLACES, assert_named_and_mend
-from tests.lab.faults import Fault
+from tests.lab.fault_table import BY_NAME
 from tests.lab.faults import engine as engine_faults
 from tests.lab.faults.host import CARD
 from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.lab import Machine
 
-OLD = {"server-c1": "10.10.6.12"}
-OTHERS = {"bookworm": "10.10.6.41", "sid": "10.10.6.42"}  # flavours, of a native Swarm
 LOOKS = 10
-TRIO = {f"server-t{number}": f"10.10.6.{30 + number}" for number in (1, 2, 3)}
-
-
-class Nodes:
-    """The machines for faults of one kind (Fault.on), made when the first one asks for them."""
-
-    def __init__(self, lab: Lab) -> None:
-        self._lab = lab
-        self._kind = ""
-        self._machines: list[Machine] = []
-        self._left_well: Machine | None = None  # by the last test
-
-    def all(self, kind: str) -> list[Machine]:
-        self._left_well = None
-        if kind != self._kind:
-            self.destroy()
-            self._machines = _make(self._lab, kind)
-            for machine in self._machines:
-                machine.boot()
-            cluster.wait_ready(self._machines, 400)
-            self._kind = kind
-        return self._machines
-
-    def well(self, kind: str) -> Machine:
-        """One on which `diagnose` finds nothing; it is not asked what it has just said."""
-        left_well = self._left_well
-        machines = self.all("pair" if kind in ("server", "worker") else kind)
-        machine = machines[1] if kind == "worker" else machines[0]
-        if machine is not left_well:
-            cluster.wait_ready([machine], 180)
-            be_well(machine, 180)
-        return machine
-
-    def leave_well(self, machine: Machine) -> None:
-        cluster.wait_ready([machine], 180)
-        be_well(machine, 180)
-        self._left_well = machine
-
-    def destroy(self) -> None:
-        self._kind = ""
-        while self._machines:
-            self._machines.pop().destroy()
-
-
-@pytest.fixture(scope="module")
-def nodes(lab: Lab) -> Iterator[Nodes]:
-    made = Nodes(lab)
-    yield made
-    made.destroy()
-
-
-def _make(lab: Lab, kind: str) -> list[Machine]:
-    if kind == "trio":
-        file = cluster.cluster_file(lab, join=list(TRIO.values()), cluster="three")
-        return cluster.make(lab, file, TRIO)
-    if kind == "classic":
-        archive = images.swarm_archive()
-        swarm = {
-            "mode": "classic",
-            "image": images.SWARM_IMAGE,
-            "archive": lab.serve(archive, "swarm.tar"),
-            "sha256": cluster.digest(archive),
-        }
-        join = list(OLD.values())
-        file = cluster.cluster_file(lab, servers=1, join=join, cluster="old", swarm=swarm)
-        return cluster.make(lab, file, OLD, flavour="classic")
-    if kind in OTHERS:
-        address = OTHERS[kind]
-        file = cluster.cluster_file(lab, servers=1, join=[address], cluster=kind)
-        return cluster.make(lab, file, {f"server-{kind[:4]}": address}, flavour=kind)
-    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-d1"]])
-    return cluster.make(lab, file, PLACES)
-
-
-@pytest.mark.parametrize(
-    "fault",
-    [fault for fault in FAULTS if fault.name not in IN_THE_GATE],
-    ids=lambda fault: fault.name,
-)
-def test_the_first_finding_is_the_cause(nodes: Nodes, fault: Fault) -> None:
-    machine = nodes.well(fault.on)
-    assert_named_and_mend(machine, fault)
-    if fault.on == "worker":  # one that has joined again is listed twice for a while
-        server, _ = nodes.all("pair")
-        wait_until(lambda: len(server.sh("docker node ls -q").split()) == 2, 180, "two entries")
-    nodes.leave_well(machine)
 
 
 # The first is to be blamed first, and the second is none of its consequences.
