@@ -13,9 +13,11 @@ interrupts what the agent does.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import functools
 import hashlib
 import json
+import os
 import platform
 import subprocess
 import sys
@@ -49,8 +51,22 @@ READY_TIMEOUT_S = 180
 def release() -> Path:
     """Build the self-contained file of this tree for this box's processor, and return its path.
 
-    That takes a few seconds when only the program changed. Raises `RuntimeError` if it fails.
+    The streams of one run of pytest share one build. Raises `RuntimeError` if it fails.
     """
+    run = os.environ.get("PYTEST_XDIST_TESTRUNUID")
+    (PROJECT / "build").mkdir(exist_ok=True)
+    with (PROJECT / "build/last-test-run").open("a+", encoding="utf-8") as last_run:
+        fcntl.flock(last_run, fcntl.LOCK_EX)
+        last_run.seek(0)
+        if last_run.read() != run:
+            _build_release()
+            last_run.truncate(0)
+            last_run.write(run or "")
+    (file,) = (PROJECT / "dist").glob(f"nodeagent-*-{platform.machine()}.pyz")
+    return file
+
+
+def _build_release() -> None:
     build = subprocess.run(
         [sys.executable, "tools/build_release.py", platform.machine()],
         cwd=PROJECT,
@@ -61,8 +77,6 @@ def release() -> Path:
     )
     if build.returncode:
         raise RuntimeError(f"make dist failed:\n{build.stdout[-2000:]}{build.stderr[-4000:]}")
-    (file,) = (PROJECT / "dist").glob(f"nodeagent-*-{platform.machine()}.pyz")
-    return file
 
 
 def digest(path: Path) -> str:
