@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import configparser
+import re
 import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from nodeagent import __version__
 from nodeagent.operations import userdata
 from tests.lab import cluster, host, images
 from tests.lab.flavours import flavour
@@ -61,6 +64,29 @@ def assert_nothing_is_installed(machine: Machine) -> None:
         machine.sh("find /etc /usr/local /root /var/lib -name '*nodeagent*' -not -path '*/cloud/*'")
         == ""
     )
+
+
+def _requirements() -> list[str]:
+    setup = configparser.ConfigParser()
+    setup.read(cluster.PROJECT / "setup.cfg")
+    return setup["options"]["install_requires"].split()
+
+
+def from_an_index(lab: Lab) -> dict[str, str]:
+    """The spec's `agent`, for an index with our wheel and all it needs, as PEP 503 describes."""
+    (ours,) = cluster.release().parent.glob("nodeagent-*.whl")
+    others = images.wheels(_requirements(), flavour("trixie").python)
+    for wheel in (ours, *others.iterdir()):
+        project = re.sub(r"[-_.]+", "-", wheel.name.partition("-")[0]).lower()
+        page = lab.http_root / "simple" / project / "index.html"
+        page.parent.mkdir(parents=True, exist_ok=True)
+        (page.parent / wheel.name).unlink(missing_ok=True)
+        (page.parent / wheel.name).symlink_to(wheel)
+        page.write_text(
+            f'<!DOCTYPE html>\n<a href="{wheel.name}#sha256={cluster.digest(wheel)}">'
+            f"{wheel.name}</a>\n"
+        )
+    return {"package": f"nodeagent=={__version__}", "index": f"{lab.url}/simple/"}
 
 
 GO_ON = "/root/go-on"

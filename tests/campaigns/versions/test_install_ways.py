@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import configparser
 import json
 import re
 import shutil
@@ -18,13 +17,13 @@ from nodeagent import __version__, paths
 from nodeagent.operations import userdata
 from nodeagent.spec import spec
 from tests.lab import cluster, host, images, repositories
-from tests.lab.flavours import flavour
 from tests.lab.installation import (
     GO_ON,
     TOLD,
     assert_nothing_is_installed,
     booted,
     engine_starts,
+    from_an_index,
     refused,
     wait_for,
     while_apt_is_held,
@@ -163,44 +162,13 @@ def test_machines_with_ufw_on_find_each_other(lab: Lab) -> None:
 # -- from a package index
 
 
-def requirements() -> list[str]:
-    setup = configparser.ConfigParser()
-    setup.read(cluster.PROJECT / "setup.cfg")
-    return setup["options"]["install_requires"].split()
-
-
-def package_index(lab: Lab) -> str:
-    """The URL of a package index with our wheel and all it needs: plain files, as PEP 503 says."""
-    (ours,) = (cluster.PROJECT / "dist").glob("nodeagent-*.whl")
-    others = images.wheels(requirements(), flavour("trixie").python)
-    for wheel in (ours, *others.iterdir()):
-        project = re.sub(r"[-_.]+", "-", wheel.name.partition("-")[0]).lower()
-        page = lab.http_root / "simple" / project / "index.html"
-        page.parent.mkdir(parents=True, exist_ok=True)
-        (page.parent / wheel.name).unlink(missing_ok=True)
-        (page.parent / wheel.name).symlink_to(wheel)
-        page.write_text(
-            f'<!DOCTYPE html>\n<a href="{wheel.name}#sha256={cluster.digest(wheel)}">'
-            f"{wheel.name}</a>\n"
-        )
-    return f"{lab.url}/simple/"
-
-
 @pytest.fixture(scope="module")
 def indexed(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
     """A ready node whose program came from a package index."""
-    agent = {"package": f"nodeagent=={__version__}", "index": package_index(lab)}
+    agent = from_an_index(lab)
     with booted(lab, "ways-index", "10.10.0.43", {**data, "agent": agent}) as machine:
         cluster.wait_ready([machine])
         yield machine
-
-
-def test_from_a_package_index(indexed: Machine) -> None:
-    assert indexed.wait_cloud_init()["errors"] == []
-    venv = paths.PROGRAM / "venv"
-    assert indexed.read(str(paths.LAUNCHER)).startswith(f"#!{venv}/bin/python")
-    said = indexed.run("nodeagent", "--version").stdout
-    assert said == f"nodeagent {__version__}\n"
 
 
 def test_to_install_again_changes_nothing(indexed: Machine) -> None:
@@ -320,24 +288,16 @@ def test_another_part_of_the_same_user_data_keeps_its_files(
 # -- Consul as a program of the machine
 
 
-@pytest.fixture(
-    scope="module",
-    params=[pytest.param("consul", id="bare"), "consul.zip"],
-)
+@pytest.fixture(scope="module")
 def binary(
-    request: pytest.FixtureRequest,
-    lab: Lab,
-    data: dict[str, Any],
-    tmp_path_factory: pytest.TempPathFactory,
+    lab: Lab, data: dict[str, Any], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Machine]:
-    """A ready node with `runtime: binary`, Consul being served as a program or in a .zip."""
-    archive = images.consul_binary()
-    if request.param.endswith(".zip"):
-        archive = tmp_path_factory.mktemp("zip") / request.param
-        with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as packed:
-            packed.write(images.consul_binary(), "consul")
-            packed.writestr("LICENSE.txt", "as in HashiCorp's own archives\n")
-    source = {"archive": lab.serve(archive, request.param), "sha256": cluster.digest(archive)}
+    """A ready node with `runtime: binary`, whose Consul came in a .zip."""
+    archive = tmp_path_factory.mktemp("zip") / "consul.zip"
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as packed:
+        packed.write(images.consul_binary(), "consul")
+        packed.writestr("LICENSE.txt", "as in HashiCorp's own archives\n")
+    source = {"archive": lab.serve(archive), "sha256": cluster.digest(archive)}
     wanted = {**data, "consul": {"runtime": "binary", **source}}
     with booted(lab, "ways-binary", "10.10.0.47", wanted) as machine:
         cluster.wait_ready([machine])

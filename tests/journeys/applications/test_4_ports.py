@@ -6,10 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
-from tests.lab import (
-    published,
-)
+from tests.lab import cluster, pages, published
 from tests.lab.host import wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine
 from tests.lab.published import FRIEND, PUBLIC, V4, as_the_page_says, fetches, scan, wait_scan
@@ -55,6 +54,18 @@ def test_they_stay_closed_through_a_flush_and_a_boot_without_the_agent(
             published.wait_containers(node, len(PORTS))
     finally:
         node.sh("systemctl enable --now nodeagent", timeout_s=60)
+
+
+def test_the_clusters_own_ports_answer_only_its_nodes(
+    lab: Lab, node: Machine, worker: Machine
+) -> None:
+    ports = "2377,7946"  # the Engine listens there on all addresses
+    assert {f"{V4} 2377/tcp", f"{V4} 7946/tcp"} <= scan(lab, ports)
+    section = yaml.safe_load(pages.printed("network.md", "cluster: closed"))
+    published.give(node, section, "answer only its nodes")
+    assert scan(lab, ports) == set()
+    worker.run("bash", "-c", f": </dev/tcp/{node.address}/2377", timeout_s=10)
+    cluster.wait_ready([node, worker])
 
 
 def test_without_the_key_all_is_taken_back(lab: Lab, node: Machine) -> None:

@@ -7,16 +7,15 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from tests.lab import (
-    cluster,
-)
+from nodeagent import __version__, paths
+from tests.lab import cluster, images
 from tests.lab.installation import (
     GO_ON,
     TOLD,
     assert_nothing_is_installed,
     booted,
     engine_starts,
+    from_an_index,
     refused,
     wait_for,
     while_apt_is_held,
@@ -64,20 +63,36 @@ def test_a_machine_without_an_engine_gets_one_while_consul_elects(held: Machine)
     assert len(cluster.swarm_nodes(held)) == 1, "the Engine's client has come with it"
 
 
-def test_a_server_without_security_on_other_ports_and_with_another_domain(
-    lab: Lab, data: dict[str, Any]
-) -> None:
+@pytest.fixture(scope="module")
+def unusual(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
+    """A ready server with the choices that no other journey makes."""
+    consul = images.consul_binary()
+    source = {"archive": lab.serve(consul, "consul"), "sha256": cluster.digest(consul)}
     keys = {
+        "agent": from_an_index(lab),
         "security": "off",
         "swarm": {"mode": "native"},
         "domain": "cluster",
-        "consul": {**data["consul"], "port_offset": 1000},
+        "consul": {"runtime": "binary", **source, "port_offset": 1000},
     }
     with booted(lab, "ways-other", "10.10.0.49", {**data, **keys}) as machine:
         cluster.wait_ready([machine])
-        assert machine.sh(f"stat -c %a {paths.STATE}") == "700"
-        assert (
-            machine.sh("curl -sSf -X PUT -d x http://127.0.0.1:9500/v1/kv/without-token") == "true"
-        )
-        assert machine.sh("ss -Hltn 'sport = :8500'") == ""
-        assert machine.sh("getent hosts consul.service.cluster").split()[0] == machine.address
+        yield machine
+
+
+def test_the_agent_comes_from_a_package_index(unusual: Machine) -> None:
+    assert unusual.wait_cloud_init()["errors"] == []
+    assert unusual.read(str(paths.LAUNCHER)).startswith(f"#!{paths.PROGRAM}/venv/bin/python")
+    assert unusual.sh("nodeagent --version") == f"nodeagent {__version__}"
+
+
+def test_consul_is_the_program_that_the_spec_names(unusual: Machine) -> None:
+    running = unusual.sh(f"sha256sum /proc/{cluster.consul_pid(unusual)}/exe").split()[0]
+    assert running == cluster.digest(images.consul_binary())
+
+
+def test_a_server_without_security_on_other_ports_and_with_another_domain(unusual: Machine) -> None:
+    assert unusual.sh(f"stat -c %a {paths.STATE}") == "700"
+    assert unusual.sh("curl -sSf -X PUT -d x http://127.0.0.1:9500/v1/kv/without-token") == "true"
+    assert unusual.sh("ss -Hltn 'sport = :8500'") == ""
+    assert unusual.sh("getent hosts consul.service.cluster").split()[0] == unusual.address
