@@ -132,6 +132,7 @@ class Loop:
             deadline = clock.monotonic() + deadline_s
         trouble = ""
         trouble_began = clock.monotonic()
+        has_news = False
         while True:
             if self.timeline:
                 self.timeline.begin()
@@ -147,14 +148,17 @@ class Loop:
             trouble_s = clock.monotonic() - trouble_began
             self._report(cycle, trouble_s)
             now = clock.monotonic()
-            self._pace.count(round_began, now)
+            if has_news:
+                self._pace.count(round_began, now)
             if until(cycle) or now >= deadline:
                 return cycle
             pause_s = self._pause_s(cycle, now - trouble_began)
             pause_s = min(pause_s, deadline - now)
             step_names = [result.name for result in cycle.results]
             has_leader = cycle.is_ready and "quorum" in step_names
-            self._sleep(pause_s, has_leader=has_leader, is_paused=bool(cycle.paused))
+            has_news = self._sleep(pause_s, has_leader=has_leader, is_paused=bool(cycle.paused))
+            if has_news:  # it may concern any step, also one that was done a moment ago
+                self._known = _KnownCycle()
 
     def _announce(self, spec: Spec) -> None:
         """Replace the last agent's status, and tell systemd that the loop runs."""
@@ -343,23 +347,27 @@ class Loop:
         except HostError as error:
             log.debug("%s", error)
 
-    def _sleep(self, pause_s: float, *, has_leader: bool, is_paused: bool) -> None:
+    def _sleep(self, pause_s: float, *, has_leader: bool, is_paused: bool) -> bool:
         """Sleep until `pause_s` has passed, an event wakes, or Consul has lost the leader it had.
 
         `nodeagent resume` ends the sleep of a paused node, too. The watchdog is fed meanwhile.
+        Returns whether there was an event.
         """
         clock = self.host.clock
+        has_news = False
         end = clock.monotonic() + pause_s
         while (left_s := end - clock.monotonic()) > 0:
             self.host.systemd.notify(WATCHDOG="1")
             longest_s = RESUMED_S if is_paused else FEED_S
             if clock.wait(min(left_s, longest_s)):
+                has_news = True
                 now = clock.monotonic()
                 end = min(end, now + self._pace.rest_s(now))
             elif has_leader and not self._has_leader():
-                return
+                break
             if is_paused and not self.host.files.exists(paths.PAUSED):
-                return
+                break
+        return has_news
 
     def _has_leader(self) -> bool:
         """Ask Consul. No event tells it: a blocking query waits on when its server is cut off."""

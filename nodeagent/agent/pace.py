@@ -16,7 +16,7 @@ ROUNDS = 3
 
 @dataclass
 class Pace:
-    """Counts the time that rounds take; all times are by the monotonic clock."""
+    """Counts the time of the rounds that follow news; all times are by the monotonic clock."""
 
     _left_s: float = BURST_S  # that rounds may still take, one right after the other
     _known_at: float = 0.0
@@ -24,7 +24,7 @@ class Pace:
     def count(self, began: float, ended: float) -> None:
         """Take a round into account.
 
-        Only the last one is rested for: after a long boot, a node that goes must not have to wait.
+        Only the last one is rested for: after many, a node that goes must not have to wait long.
         """
         self._earn(began)
         self._left_s = max(self._left_s, 0.0) - (ended - began)

@@ -433,6 +433,26 @@ def test_an_event_ends_the_sleep(rig: Build) -> None:
     assert len(agent.clock.waits) == 3
 
 
+def test_news_after_a_slow_boot_is_followed_at_once(rig: Build) -> None:
+    def observe(_spec: Spec, _host: Host) -> None:
+        agent.clock.t += 0 if agent.cycles else 40  # s that the first round takes
+
+    agent = rig(Step("first", (), observe, lambda _spec, _seen: done("fine")))
+    agent.clock.events = 1
+    began = agent.clock.t
+    agent.run(2)
+    assert agent.clock.t - began == 40
+
+
+def test_news_reaches_a_step_that_is_done_while_another_waits(rig: Build) -> None:
+    rounds = []
+    first = Step("first", (), lambda _s, _h: rounds.append(agent.cycles), lambda _s, _o: done("ok"))
+    agent = rig(first, fixed(wait("something"), "second"))
+    agent.clock.events = 1
+    agent.run(3)
+    assert rounds == [0, 1], "the third round follows no news, and takes the step as known"
+
+
 def test_news_without_end_leaves_time_for_other_work(
     rig: Build, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ def test_news_is_followed_at_once_until_rounds_have_taken_long() -> None:
     assert pace.rest_s(BURST_S + 1) == ROUNDS
 
 
-def test_a_long_boot_is_not_rested_for() -> None:
+def test_only_the_last_of_many_rounds_is_rested_for() -> None:
     pace = Pace()
     for second in range(120):
         pace.count(second, second + 1)
