@@ -129,6 +129,9 @@ class ConsulAgent(Protocol):
         A machine that was made anew under an old name has another id than the catalogue.
         """
 
+    def has_services(self, name: str) -> bool:
+        """Whether the catalogue has any service on this node, also one of the owner's."""
+
     def deregister_node(self, name: str) -> None:
         """Take a node and its services out of the catalogue; one that is alive comes back."""
 

@@ -23,6 +23,7 @@ removed: host names and registrations count only where `MembersState.is_at` conf
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
@@ -56,6 +57,7 @@ from nodeagent.steps import (
 )
 from nodeagent.steps.adoption import ADOPTED
 from nodeagent.steps.drain.records import is_able
+from nodeagent.steps.identity import NODE_NAME
 from nodeagent.steps.kv_keys import Keys
 from nodeagent.steps.members_state import (
     MembersState,
@@ -149,7 +151,7 @@ def _observe_as_acting(
         min_quorum=host.consul.min_quorum(),
     )
     tasks = _tasks_of_leavers(spec, host, state)
-    state = replace(state, tasks=tasks)
+    state = replace(state, tasks=tasks, failed_outsiders=_failed_outsiders(spec, host, state))
     evidence = {}
     for node in absence.overdue_nodes(spec, state):
         evidence[node] = _evidence(spec, host, node)
@@ -175,6 +177,24 @@ def _tasks_of_leavers(spec: Spec, host: Host, state: MembersState) -> dict[str, 
         if leaver.is_to_be_drained and swarm_id in listed_ids:
             tasks[swarm_id] = host.engine.swarm_tasks(swarm_id)
     return tasks
+
+
+def _failed_outsiders(spec: Spec, host: Host, state: MembersState) -> tuple[str, ...]:
+    """Return the failed members of the gossip pool that are no nodes of the cluster.
+
+    Gossip brings a removed node back if another has not heard of its end yet, and Consul then lists
+    it as failed for three days. A member with services is the owner's, and stays.
+    """
+    known_names = {*node_names(spec, state), *state.alive}
+    names = []
+    for member in state.members:
+        name = member.name
+        if member.server or name in known_names or state.in_swarm(name):
+            continue
+        is_listed = name in state.catalogue and re.fullmatch(NODE_NAME, name)
+        if is_listed and not host.consul.has_services(name):
+            names.append(name)
+    return tuple(names)
 
 
 def _evidence(spec: Spec, host: Host, node: str) -> str:
@@ -210,6 +230,7 @@ def diff(spec: Spec, state: MembersState | None) -> Plan:
     changes += mtu.record_smallest(spec, state.registered, state.entries)
     changes += absence.notes(spec, state)
     changes += _deregister_replaced(state)
+    changes += map(RemoveFromConsul, state.failed_outsiders)
     changes += _remove_old_entries(state)
     changes += _demote_dead_managers(spec, state)
     changes += _drain_leavers(spec, state)

@@ -41,6 +41,7 @@ class MembersState:
 
     now: float = 0.0  # in s since 1970
     catalogue: Mapping[str, str] = field(default_factory=dict)  # the id each was registered under
+    failed_outsiders: tuple[str, ...] = ()  # in gossip, but no nodes, and without services
     join_tokens: tuple[Secret, ...] = ()  # the Swarm's, a worker's first; none for a classic one
     min_quorum: int = 0  # how many voters Consul keeps, dead ones included
     tasks: Mapping[str, int] = field(default_factory=dict)  # left on nodes that leave, by Swarm id

@@ -267,6 +267,7 @@ def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None
             lambda: not rig.agent.passing("nodeagent") or Waiting("it passes"), SETTLE_S, "failure"
         )
         assert rig.agent.registrations("nodeagent") == {node.node_name: service}
+        assert rig.agent.has_services(node.node_name)
     finally:
         rig.other.deregister(service.id)
     wait_until(
@@ -1529,11 +1530,13 @@ def test_a_dead_node_is_removed_and_comes_back_if_it_lives(mortal: Mortal) -> No
     mortal.die()
     wait_until(lambda: state() == [False] or Waiting(state()), 30, "its death to be known")
     assert name in agent.nodes()
+    assert not agent.has_services(name)
     for _ in range(2):  # a second time is harmless
         agent.force_leave(name)
         agent.deregister_node(name)
     wait_until(lambda: not state() or Waiting(state()), SETTLE_S, "no member")
     wait_until(lambda: name not in agent.nodes() or Waiting("there"), SETTLE_S, "no node")
+    assert not agent.has_services(name)
     mortal.live()
     wait_until(lambda: state() == [True] or Waiting(state()), 30, "it to be back")
     wait_until(lambda: name in agent.nodes() or Waiting("away"), SETTLE_S, "its node")

@@ -222,6 +222,11 @@ class LocalConsul:
         with self._call("list the nodes of") as client:
             return client.get("catalog/nodes", consistent=1)
 
+    def has_services(self, name: str) -> bool:
+        with self._call(f"list the services of {name} in") as client:
+            node = client.get(f"catalog/node/{name}")
+            return node is not None and bool(node["Services"])
+
     def deregister_node(self, name: str) -> None:
         with self._call(f"deregister {name} from") as client:
             client.put("catalog/deregister", {"Node": name})

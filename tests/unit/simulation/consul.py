@@ -405,6 +405,9 @@ class FakeConsul:
         """Return the agent whose registrations the catalogue has under a node's name."""
         return self.world.former_owners.get(name, self.world.machines[name]).consul
 
+    def has_services(self, name: str) -> bool:
+        return name in self.nodes() and bool(self._catalogued(name).registered)
+
     def deregister_node(self, name: str) -> None:
         self._require(f"node:{name}", "write")
         if self.world.former_owners.pop(name, None):
