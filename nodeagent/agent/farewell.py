@@ -24,6 +24,7 @@ NO_PROVIDER_S = 300.0  # at most, where nobody answers them
 # systemd doubles each one in the file of a transient unit, and reads that at a `daemon-reload`.
 _AT_STOP = (
     "systemctl is-system-running | grep -qx stopping || exit 0; "
+    f"systemctl is-enabled --quiet {paths.AGENT_UNIT} || exit 0; "  # nothing would end the drain
     "systemctl list-jobs | grep -Eq '(reboot|kexec).target' && "
     f"exec {paths.LAUNCHER} going-down --reboot; "
     f"exec {paths.LAUNCHER} going-down"

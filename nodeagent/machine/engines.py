@@ -117,6 +117,9 @@ class SwarmEngine(Protocol):
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
         """Return the tasks of all services, with the last ones that have ended; managers only."""
 
+    def swarm_attached_nodes(self) -> frozenset[str]:
+        """Return the ids of nodes with standalone containers on overlay networks; managers only."""
+
     def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
         """Return the same of each service that lacks some, by its name; managers only."""
 

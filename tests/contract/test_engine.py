@@ -288,6 +288,26 @@ def test_a_job_that_has_ended_lacks_no_task(machine: Machine) -> None:
         engine.swarm_leave()
 
 
+@pytest.mark.lab
+@needs_root
+def test_a_standalone_container_on_an_overlay_network_is_an_attachment(
+    machines: tuple[Machine, Machine],
+) -> None:
+    machine = machines[0]
+    engine = daemon(machine)
+    engine.swarm_init(machine.address, LABELS)
+    try:
+        machine.sh(f"curl -sSf {machine.lab.serve(images.box_archive())} | docker load")
+        machine.sh("docker network create --driver overlay --attachable over")
+        machine.sh(f"docker run -d --name attached --network over {images.BOX_IMAGE} sleep 999")
+        assert engine.swarm_attached_nodes() == {swarm(engine).node_id}
+        machine.sh("docker rm -f attached")
+        wait_until(lambda: not engine.swarm_attached_nodes(), SETTLE_S, "its attachment to end")
+    finally:
+        machine.sh("docker rm -f attached", check=False)
+        engine.swarm_leave()
+
+
 def joined(rig: Rig, role: int) -> None:
     rig.one.swarm_init(rig.address, LABELS)
     rig.two.swarm_join(rig.other_address, rig.manager, rig.one.swarm_tokens()[role])
@@ -402,6 +422,7 @@ def test_a_manager_lists_every_node_and_a_worker_none(rig: Rig) -> None:
     assert (other.is_reachable, other.is_leader) == (False, False)
     assert own.name != other.name
     assert rig.one.swarm_tasks(other.id) == 0
+    assert rig.one.swarm_attached_nodes() == frozenset()
     with pytest.raises(HostError):
         rig.two.swarm_nodes()
     with pytest.raises(HostError):

@@ -234,6 +234,11 @@ class DockerDaemon:
         with self._call("list the tasks of the Swarm of") as client:
             return tuple(map(SwarmTask.of, client.get(_whole(client, "tasks"))))
 
+    def swarm_attached_nodes(self) -> frozenset[str]:
+        filters = json.dumps({"runtime": ["attachment"], "desired-state": ["running"]})
+        with self._call("list the network attachments of the Swarm of") as client:
+            return frozenset(task["NodeID"] for task in client.get("tasks", filters=filters))
+
     def swarm_update(self, service: SwarmService, spec: JsonObject | None) -> str:
         """The registry's account stays that of the present spec."""
         rollback = "previous" if spec is None else "none"

@@ -32,6 +32,7 @@ class Drain:
     swarm: Sequence[SwarmNode]
     workloads: Sequence[Workload]  # all of the Swarm
     now: float  # in s since 1970
+    has_attachments: bool  # a standalone container on it is on an overlay network
 
     @cached_property
     def hold(self) -> Hold | None:
@@ -94,13 +95,17 @@ class Drain:
     def last_availability(self) -> str:
         """The availability that the node is to have when the moves are over.
 
-        For a reboot it is not drained if its tasks are better off waiting for it.
+        For a reboot it is not drained if its tasks are better off waiting for it, or if it has
+        network attachments: the Swarm makes none on a drained node, and the Engine tries only once
+        to start such a container at boot.
         """
         assert self.hold is not None
         if self.is_stopped:
             return self.hold.had
         if self.hold.why != records.REBOOT:
             return "drain"
+        if self.has_attachments:
+            return self.hold.had
         here = [each for each in self.workloads if self.node.id in each.running]
         has_data = any(map(self._stays_with_its_data, here))
         return self.hold.had if has_data or not self.targets else "drain"

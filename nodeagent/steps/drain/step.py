@@ -50,6 +50,7 @@ class DrainState:
     cluster: MembersState | None = None
     workloads: Sequence[Workload] = ()
     has_tasks: bool = False  # they are listed only where there may be something to do
+    attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
     now: float = 0.0  # in s since 1970
     boot_id: str = ""
 
@@ -76,6 +77,7 @@ def observe(spec: Spec, host: Host) -> DrainState:
         cluster=cluster,
         workloads=workloads.collect(listed, tasks, keys, cluster.entries),
         has_tasks=has_tasks,
+        attached_nodes=host.engine.swarm_attached_nodes() if is_held else frozenset(),
         now=now,
         boot_id=boot_id,
     )
@@ -199,7 +201,10 @@ def _drains(spec: Spec, state: DrainState, cluster: MembersState) -> list[nodes.
     for entry in cluster.swarm:
         request = requests.get(entry.id)
         if request is not None or HOLD_LABEL in entry.labels:
-            drains.append(nodes.Drain(entry, request, cluster.swarm, state.workloads, state.now))
+            is_attached = entry.id in state.attached_nodes
+            drains.append(
+                nodes.Drain(entry, request, cluster.swarm, state.workloads, state.now, is_attached)
+            )
     return drains
 
 

@@ -138,6 +138,15 @@ def test_it_holds_from_the_first_moment_of_a_boot(
     server.sh("systemctl enable --now nodeagent")
 
 
+def test_all_containers_are_back_after_a_reboot_with_the_agent(pair: list[Machine]) -> None:
+    """One is on an overlay network, to which it could not attach if the node came up drained."""
+    server = pair[0]
+    cluster.wait_ready(pair)
+    server.reboot(180)
+    wait_containers(server)
+    assert "keep the tasks on server-p1" in server.journal(paths.AGENT_UNIT)
+
+
 #: Prints how many connections a second, and how many MB a second, a port of this box's gives.
 LOAD = """
 import socket, sys, time

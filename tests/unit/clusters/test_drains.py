@@ -10,7 +10,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent.farewell import AT_SHUTDOWN, Farewell
 from nodeagent.converge.cycle import run_cycle
-from nodeagent.machine.model import NODE_SERVICE, Op, Unit, service_id
+from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
 from nodeagent.machine.termination_notice import TerminationNotice
 from nodeagent.operations import leave
 from nodeagent.steps.drain import asking, balance, records
@@ -157,6 +157,15 @@ def test_the_only_usable_node_is_not_drained_for_a_reboot() -> None:
     assert not shop.orchestrator.updates
 
 
+def test_a_node_with_a_standalone_container_on_an_overlay_network_is_active_at_its_reboot() -> None:
+    shop = Shop()
+    shop.create("web", "worker21", UpdateConfig=START_FIRST)
+    shop.orchestrator.attached_nodes.add(shop.nodes["worker21"].id)
+    go_down(shop, "worker21", "reboot")
+    assert shop.nodes["worker21"].availability == "active"
+    assert shop.places("web") != ["worker21"]
+
+
 def test_a_machine_that_is_down_has_its_availability_back() -> None:
     shop = Shop()
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
@@ -219,6 +228,22 @@ def test_the_place_of_a_disposable_machine_is_given_up(
         listed_s += 10
     assert listed_s == (300 if after_s is None else after_s + 10)
     assert after_s is None or not [key for key in shop.world.kv if "worker21" in key]
+
+
+@pytest.mark.parametrize("has_services", [False, True])
+def test_a_removed_machine_that_gossip_brings_back_is_removed_again(*, has_services: bool) -> None:
+    """With services it would be an agent of the owner's, which Consul keeps for three days."""
+    shop = Shop()
+    shop.configure(machine="disposable")
+    shop.round()
+    go_down(shop, "worker21", "shutdown")
+    shop.rounds(3)
+    shop.world.left_consul.remove("worker21")
+    shop["server11"].consul.unmet.clear()
+    if has_services:
+        shop["worker21"].consul.registered["db"] = Service("db", 5432, (), {})
+    shop.round()
+    assert ("worker21" in shop["server11"].consul.nodes()) == has_services
 
 
 def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:

@@ -370,6 +370,9 @@ class FakeEngine:
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
         return tuple(self._require_manager().orchestrator.tasks)
 
+    def swarm_attached_nodes(self) -> frozenset[str]:
+        return frozenset(self._require_manager().orchestrator.attached_nodes)
+
     def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
         orchestrator = self._require_manager().orchestrator
         return {

@@ -45,6 +45,7 @@ class Orchestrator:
 
     services: dict[str, SwarmService] = field(default_factory=dict)  # by name, which is the id
     tasks: list[Task] = field(default_factory=list)  # a task's id is its position
+    attached_nodes: set[str] = field(default_factory=set)  # with standalone containers on overlays
     failing: set[str] = field(default_factory=set)  # services or images whose new tasks fail
     hanging: set[str] = field(default_factory=set)  # services whose new tasks start for ever
     removed_secrets: set[str] = field(default_factory=set)
