@@ -126,9 +126,11 @@ def start_client(machine: Machine, *names: str) -> None:
     )
 
     def is_answered() -> bool | Waiting:
-        last = _lines(machine)[-20 * len(names) :]
-        is_well = len(last) == 20 * len(names) and all(line.endswith(" 200") for line in last)
-        return is_well or Waiting(last[-3:])
+        # A request that gets no answer is logged after five seconds, so seven are looked at.
+        count = 70 * len(names)
+        last = _lines(machine)[-count:]
+        failed = [line for line in last if not line.endswith(" 200")]
+        return (len(last) == count and not failed) or Waiting(failed[-3:] or len(last))
 
     wait_until(is_answered, 90, "the client to be answered")
 
