@@ -70,6 +70,7 @@ TROUBLES = (
         f"mount -o remount,bind,noexec {paths.STATE}; systemctl restart {paths.CONSUL_UNIT} || :",
         "unit.consul",
         (f"mount {paths.STATE}", "noexec"),
+        before_picture=f"mount --rbind {paths.STATE} {paths.STATE}",
     ),
     Trouble(
         "containerd-10905",

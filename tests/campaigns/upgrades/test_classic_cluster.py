@@ -112,6 +112,7 @@ def test_a_firewall_between_the_containers_is_named(five: list[Machine]) -> None
         said = some.run(*ask, check=False).stdout
         return parted in " ".join(said.split()) or Waiting(said)
 
+    cluster.wait_ready(five)
     assert some.run(*ask, "--deep").stdout.startswith("OK ")
     rule = "PREROUTING -p udp --dport 4789 -j DROP"
     other.sh(f"iptables -t raw -I {rule}")
