@@ -54,8 +54,10 @@ PORTS = (*RUN, 8011, *SERVICES)
 PUBLIC = {f"{address} {port}/tcp" for address in (V4, V6) for port in (80, 443)}
 
 
-def scan(lab: Lab, ports: str = ",".join(map(str, PORTS)), *end_file: Path) -> set[str]:
-    said = lab.run(sys.executable, SCANNER, f"{V4},{V6}", ports, *end_file, timeout_s=900)
+def scan(
+    lab: Lab, ports: str = ",".join(map(str, PORTS)), *end_file: Path, at: str = f"{V4},{V6}"
+) -> set[str]:
+    said = lab.run(sys.executable, SCANNER, at, ports, *end_file, timeout_s=900)
     *found, rounds = said.stdout.splitlines()
     print(f"{rounds} rounds: {found}")
     return set(found)

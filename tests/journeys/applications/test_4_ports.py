@@ -59,11 +59,12 @@ def test_they_stay_closed_through_a_flush_and_a_boot_without_the_agent(
 def test_the_clusters_own_ports_answer_only_its_nodes(
     lab: Lab, node: Machine, worker: Machine
 ) -> None:
-    ports = "2377,7946"  # the Engine listens there on all addresses
-    assert {f"{V4} 2377/tcp", f"{V4} 7946/tcp"} <= scan(lab, ports)
+    ports = "2377,7946,8300,8301"
+    open_ports = {f"{node.address} {port}/tcp" for port in ports.split(",")}
+    wait_until(lambda: open_ports <= scan(lab, ports, at=node.address), 30, "them to be open")
     section = yaml.safe_load(pages.printed("network.md", "cluster: closed"))
     published.give(node, section, "answer only its nodes")
-    assert scan(lab, ports) == set()
+    assert scan(lab, ports, at=node.address) == set()
     worker.run("bash", "-c", f": </dev/tcp/{node.address}/2377", timeout_s=10)
     cluster.wait_ready([node, worker])
 
