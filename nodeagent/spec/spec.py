@@ -97,7 +97,8 @@ class Consul:
     port_offset: int | None = _key(
         kinds.integer(1000, 9999),
         "added to all of Consul's ports, where another Consul has the usual ones; the same on all "
-        "nodes, from their installation on",
+        "nodes, from their installation on; with a Consul before 1.14, the image's tag or the "
+        "archive's name must tell the version, as consul_1.8.7 does",
         None,
     )
     certificate_lifetime: str = _key(

@@ -67,7 +67,8 @@ def test_a_machine_without_an_engine_gets_one_while_consul_elects(held: Machine)
 def unusual(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
     """A ready server with the choices that no other journey makes."""
     consul = images.consul_binary()
-    source = {"archive": lab.serve(consul, "consul"), "sha256": cluster.digest(consul)}
+    url = lab.serve(consul, f"consul_{images.CONSUL_VERSION}")
+    source = {"archive": url, "sha256": cluster.digest(consul)}
     keys = {
         "agent": from_an_index(lab),
         "security": "off",
