@@ -48,6 +48,7 @@ class Trouble:
     check: str
     words: tuple[str, ...]
     before_picture: str = "true"  # what does no harm until `make`
+    while_well: str = "true"  # what the node has had before, and was well with
 
 
 def resolved_with(setting: str) -> str:
@@ -70,7 +71,7 @@ TROUBLES = (
         f"mount -o remount,bind,noexec {paths.STATE}; systemctl restart {paths.CONSUL_UNIT} || :",
         "unit.consul",
         (f"mount {paths.STATE}", "noexec"),
-        before_picture=f"mount --rbind {paths.STATE} {paths.STATE}",
+        while_well=f"mount --rbind {paths.STATE} {paths.STATE}",
     ),
     Trouble(
         "containerd-10905",
@@ -159,6 +160,7 @@ def furnish(pair: list[Machine], source: Path) -> None:
 
 
 def assert_named_and_taken_back(worker: Machine, trouble: Trouble) -> None:
+    worker.sh(trouble.while_well)
     remember(worker)
     worker.sh(trouble.before_picture)
     worker.sh("nodeagent picture; sysctl -qw net.core.somaxconn=$(($(date +%s) % 999 + 4097))")
