@@ -13,12 +13,13 @@ import re
 import shutil
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from nodeagent import paths
 from tests.lab import (
     cluster,
     images,
@@ -99,12 +100,20 @@ def asking(lab: Lab, address: str) -> Iterator[Counter[str]]:
     asked.result()
 
 
+def is_idle(server: Droplet) -> bool:
+    """Whether the agent has compiled its program and taken the node's first picture."""
+    jobs = f"{paths.COMPILE_UNIT} {paths.PICTURE_UNIT}"
+    script = f"test -e {paths.PICTURES} && ! systemctl is-active --quiet {jobs} && echo idle"
+    return server.sh(script, check=False) == "idle"
+
+
 def run_the_application(
-    reader: Reader, nodes: Iterable[Node], server: Droplet, address: str, before: str | None
+    reader: Reader, nodes: Collection[Node], server: Droplet, address: str, before: str | None
 ) -> None:
     """Deploy it and update it, without a request that fails."""
 
     lab = reader.laptop.lab
+    [manager] = [node for node in nodes if node.name == "server2"]
     caddy = lab.serve(standin_images.archive("caddy:2"))
     for node in nodes:
         if node is not server:
@@ -114,12 +123,14 @@ def run_the_application(
     server.sh(f"docker node update --availability pause {server.name}")
     reader.follow(before="sed -i")
     replicas = "docker service ls --format {{.Replicas}}"
-    server.wait(lambda: server.sh(replicas, check=False) == "3/3", "three tasks")
+    server.wait(lambda: manager.sh(replicas, check=False) == "3/3", "three tasks")
+    # While it has other work, its Engine misses the gossip that says where the tasks are.
+    server.wait(lambda: is_idle(server), "the end of the jobs that follow a first boot")
     with asking(lab, address) as answers:
         reader.follow(before)
         state = "docker service inspect -f {{.UpdateStatus.State}} hello_web"
-        server.wait(lambda: server.sh(state) != "updating", "the update's end")
-        assert server.sh(state) == "completed"
+        server.wait(lambda: manager.sh(state) != "updating", "the update's end")
+        assert manager.sh(state) == "completed"
     server.sh(f"docker node update --availability active {server.name}")
     print(f"during the update: {dict(answers)}")
     assert set(answers) == {"Hello, world", "Hello again"}
