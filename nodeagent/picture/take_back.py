@@ -71,7 +71,9 @@ def _mount(difference: Difference) -> Commands:
     old_options = before.value.rpartition(" ")[2].split(",")
     new_bans = [each for each in options.split(",") if each not in old_options]
     lifted = [ban[2:] for ban in new_bans if ban in ("noexec", "nodev", "nosuid")]
-    return [f"mount -o remount,{','.join((*old_options, *lifted))} {quoted}"]
+    # Those three are flags of the mount alone, and overlayfs refuses any other remount.
+    remount = "remount,bind" if lifted and len(lifted) == len(new_bans) else "remount"
+    return [f"mount -o {','.join((remount, *old_options, *lifted))} {quoted}"]
 
 
 def _link(difference: Difference) -> Commands:

@@ -61,13 +61,19 @@ def first(changes: dict[str, Any]) -> Finding:
             "mount -o remount,rw /srv",
         ),
         (
+            {"try.disks": failed("write to /srv/www as container web", "Permission denied")},
+            (),
+            Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 rw,noexec")),
+            "mount -o remount,bind,rw,exec /srv",
+        ),
+        (
             container(state="restarting", restarts=3, mounts={"/conf": "/etc/web"}),
             (OTHER_PORT, READ_ONLY),
             new_file("/etc/web/site.conf", "listen\n"),
             "/etc/web/site.conf",
         ),
     ],
-    ids=["of-its-topic", "names-its-port", "above-its-path", "in-its-mount"],
+    ids=["of-its-topic", "names-its-port", "above-its-path", "noexec", "in-its-mount"],
 )
 def test_a_later_change_of_the_same_thing_goes_before_earlier_ones(
     trouble: dict[str, Any], others: tuple[Difference, ...], cause: Difference, fix: str
