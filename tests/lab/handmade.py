@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -83,11 +83,22 @@ def swarm_of(manager: Machine) -> Mapping[str, Any]:
     }
 
 
-def wait_swarm(manager: Machine, expected: Mapping[str, Any]) -> None:
-    """Return when it is so; else fail with the difference."""
+def wait_swarm(manager: Machine, expected: Mapping[str, Any], moved: Collection[str] = ()) -> None:
+    """Return when it is so; else fail with the difference.
+
+    The services that are named in `moved` may have had their `ForceUpdate` raised by a drain.
+    """
+
+    def look() -> Mapping[str, Any]:
+        swarm = swarm_of(manager)
+        for spec in swarm["services"].values():
+            if spec["Name"] in moved:
+                spec["TaskTemplate"]["ForceUpdate"] = 0
+        return swarm
+
     with contextlib.suppress(LabError):
-        wait_until(lambda: swarm_of(manager) == expected, 30, "the Swarm to be as it was")
-    present = swarm_of(manager)
+        wait_until(lambda: look() == expected, 30, "the Swarm to be as it was")
+    present = look()
     differences = [(present[key], was) for key, was in expected.items() if present[key] != was]
     assert not differences, differences
 

@@ -229,7 +229,7 @@ def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Pa
             assert options.keys() == {"max-concurrent-downloads", "dns", "log-driver", "log-opts"}
         backups.wait_stack(five, "daisy")
         assert_well(made["daisy"])
-        wait_swarm(first, swarm)
+        wait_swarm(first, swarm, moved=REPLICAS)
 
         for machine in five:
             print(machine.sh("nodeagent reset --drop-secrets", timeout_s=400))
@@ -237,6 +237,6 @@ def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Pa
             assert cluster.swarm(made[name])["LocalNodeState"] == "active", name
         backups.wait_stack(five, "daisy")
         traffic.wait_running(first, {**REPLICAS, "watcher": 6})
-        wait_swarm(first, swarm)
+        wait_swarm(first, swarm, moved=REPLICAS)
         assert made.files() == files
         assert_without_nodeagent(made)
