@@ -197,8 +197,14 @@ class SystemdManager:
 
         `--unit` would also return systemd's own lines about the unit.
         """
-        options = ("-b", "-q", "-o", "cat", "-n", str(count))
-        output = run("journalctl", *options, f"_SYSTEMD_UNIT={name}")
+        options = ("-q", "-o", "cat", "-n", str(count), f"_SYSTEMD_UNIT={name}")
+        output = run("journalctl", "-b", *options)
+        if not output.strip() and paths.IN_CONTAINER.exists():
+            # There, a sandbox of systemd 252 shows the host's boot id, of which the journal has
+            # nothing. The newest entry has the container's.
+            newest = run("journalctl", "-q", "-o", "export", "-n", "1")
+            if boot_id := re.search(r"(?m)^_BOOT_ID=(\w+)$", newest):
+                output = run("journalctl", f"--boot={boot_id[1]}", *options)
         lines = []
         for line in without_tokens(output).splitlines():
             text = line.strip()

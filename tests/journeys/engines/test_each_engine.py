@@ -21,6 +21,7 @@ from tests.lab.classic_cluster import STARTS
 from tests.lab.discovery import SERVER, wait_listed
 from tests.lab.engine_store import STORE, break_store
 from tests.lab.flavours import FLAVOURS
+from tests.lab.host import wait_until
 from tests.lab.lab import Lab, Machine
 
 SYSTEM_DOCKER = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
@@ -148,3 +149,15 @@ def test_a_store_that_keeps_engine_26_from_starting_is_set_aside(machine: Machin
     machine.sh("systemctl start nodeagent", timeout_s=60)
     cluster.wait_ready([machine])
     machine.sh(f"test -s {STORE}.set-aside")
+
+
+def test_the_agent_reads_in_its_sandbox_why_the_engine_has_died(machine: Machine) -> None:
+    spec = machine.read(str(paths.SPEC))
+    machine.write(str(paths.SPEC), f"{spec}engine: {{options: {{bridge: otherbr0}}}}\n", 0o600)
+    try:
+        machine.sh("systemctl restart nodeagent")
+        wait_until(lambda: "last good" in cluster.status(machine)["sentence"], 120, "the way back")
+        assert "otherbr0 must be created manually" in cluster.status(machine)["sentence"]
+    finally:
+        machine.write(str(paths.SPEC), spec, 0o600)
+        machine.run("nodeagent", "apply", timeout_s=180)
