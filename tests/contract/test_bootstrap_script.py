@@ -9,7 +9,6 @@ import os
 import shutil
 import subprocess
 import sys
-import threading
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
+from tests.servers import serving
 from tests.unit.operations.test_image import locked_apt
 
 BOOTSTRAP = Path(__file__).parents[2] / "cloud-init/bootstrap.py"
@@ -71,10 +71,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(request: pytest.FixtureRequest) -> Iterator[Server]:
-    with Server(request.param) as server:
-        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+    with serving(Server(request.param)) as server:
         yield server
-        server.shutdown()
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,7 @@ from tests.contract.surroundings import (
 )
 from tests.lab import images
 from tests.lab.host import Waiting, wait_until
+from tests.servers import serving
 from tests.unit.fakes import (
     NODE_ID,
     NOW,
@@ -746,8 +747,7 @@ class _Elsewhere(BaseHTTPRequestHandler):
 @pytest.mark.lab
 @needs_root
 def test_nobody_can_read_what_a_check_was_answered(real_rig: Rig) -> None:
-    with HTTPServer(("127.0.0.1", 0), _Elsewhere) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    with serving(HTTPServer(("127.0.0.1", 0), _Elsewhere)) as server:
         service = offer(
             server.server_port, SERVICE_CHECK_HTTP="/health", SERVICE_CHECK_INTERVAL="1s"
         )
@@ -758,7 +758,6 @@ def test_nobody_can_read_what_a_check_was_answered(real_rig: Rig) -> None:
             return check.get("Output") or Waiting(check)
 
         said = wait_until(output, SETTLE_S, "the check's answer")
-        server.shutdown()
     assert said == f"HTTP GET http://{service.place}/health: 200 OK Output: e"
     real_rig.agent.deregister(service.id)
 
@@ -774,9 +773,9 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
     (tmp_path / "keys.pem").write_text(keys.reveal(), "utf-8")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "keys.pem")
-    with HTTPServer(("127.0.0.1", 0), _Elsewhere) as server:
-        server.socket = tls.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    server = HTTPServer(("127.0.0.1", 0), _Elsewhere)
+    server.socket = tls.wrap_socket(server.socket, server_side=True)
+    with serving(server):
         service = offer(server.server_port, SERVICE_CHECK_HTTPS="/", SERVICE_CHECK_INTERVAL="1s")
         real_rig.agent.register_container(service.registration(1, is_open=True))
 
@@ -785,7 +784,6 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
             return check.get("Status") == "passing" or Waiting(check)
 
         wait_until(passes, SETTLE_S, "the check to pass")
-        server.shutdown()
     real_rig.agent.deregister(service.id)
 
 
@@ -1151,10 +1149,16 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
         voters = survivor.agent.raft().peers if survivor.agent.leader() else ()
         return len(voters) == 3 or Waiting(voters)
 
+    snapshot = survivor.directory / "data/serf/local.snapshot"
+
+    def has_written_members() -> bool:
+        return all(name in snapshot.read_text("utf-8") for name in names.values())
+
     with contextlib.ExitStack() as all_run:
         for server in servers:
             all_run.enter_context(server.running(leader=False))
         wait_until(is_whole, 30, "three servers with a vote")
+        wait_until(has_written_members, 30, "serf's snapshot, which is written twice a second")
         before = survivor.agent.raft()
     with survivor.running(leader=False):
         after = survivor.agent.raft()
@@ -1163,8 +1167,7 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
         assert after.peers == before.peers
         assert {peer.address for peer in after.peers} == set(names)
         # So a server of a release without a record of its own has it still.
-        gossip = (survivor.directory / "data/serf/local.snapshot").read_text("utf-8")
-        files = FakeFiles({paths.CONSUL_MEMBERS: gossip})
+        files = FakeFiles({paths.CONSUL_MEMBERS: snapshot.read_text("utf-8")})
         named = voter_names.add_to(after, survivor.agent.members(), files)
         assert {peer.address: peer.name for peer in named.peers} == names
 
@@ -1313,11 +1316,9 @@ class _Other(BaseHTTPRequestHandler):
 )
 def test_something_else_on_consuls_port_is_an_error(status: int, body: bytes) -> None:
     handler = type("_This", (_Other,), {"status": status, "body": body})
-    with HTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        with pytest.raises(HostError, match="Consul"):
-            LocalConsul(port=server.server_port).self()
-        server.shutdown()
+    server = HTTPServer(("127.0.0.1", 0), handler)
+    with serving(server), pytest.raises(HostError, match="Consul"):
+        LocalConsul(port=server.server_port).self()
 
 
 @pytest.mark.parametrize("is_alive", [True, False], ids=["only-the-leaving", "all-of-it"])
@@ -1346,14 +1347,12 @@ def test_a_consul_that_hangs_while_it_leaves_is_waited_for_once(
             self.end_headers()
             self.wfile.write(body)
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Hung) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    with serving(ThreadingHTTPServer(("127.0.0.1", 0), Hung)) as server:
         began = time.monotonic()
         with pytest.raises(NoAnswer, match="within 1.5 s" if is_alive else "within 0.1 s"):
             LocalConsul(port=server.server_port).leave()
         assert time.monotonic() - began < 2 * 1.5
         over.set()
-        server.shutdown()
 
 
 @pytest.mark.lab

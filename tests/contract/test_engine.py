@@ -28,6 +28,7 @@ from tests.lab import images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
+from tests.servers import serving
 from tests.unit.fakes import World, make_spec
 
 REAL = pytest.param("real", marks=[pytest.mark.lab, needs_root])
@@ -970,6 +971,8 @@ class _Pulling(BaseHTTPRequestHandler):
         self.answer(*self.lines)
 
     def answer(self, *lines: bytes) -> None:
+        # Linux resets a connection that is closed with a part of the request unread.
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.send_response(200)
         self.send_header("Api-Version", "1.41")
         self.end_headers()
@@ -996,14 +999,12 @@ def test_a_pull_is_over_when_the_engine_says_so(
     def alive() -> None:
         told[0] += 1
 
-    with UnixStreamServer(str(path), handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    with serving(UnixStreamServer(str(path), handler)):
         expected: AbstractContextManager[object] = nullcontext()
         if is_error:
             expected = pytest.raises(HostError, match="some/image")
         with expected:
             DockerDaemon(socket=path, name="it").pull_image("some/image", alive)
-        server.shutdown()
     assert told == [3]
 
 
@@ -1019,10 +1020,8 @@ class _Listing(_Pulling):
 
 def test_a_node_has_the_name_in_the_swarm_that_it_has_in_consul(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
-    with UnixStreamServer(str(path), _Listing) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    with serving(UnixStreamServer(str(path), _Listing)):
         [node] = DockerDaemon(socket=path, name="it").swarm_nodes()
-        server.shutdown()
     assert node.name == "web1"
 
 
@@ -1046,12 +1045,10 @@ def test_a_command_in_a_container_that_never_ends_is_an_error(
 ) -> None:
     monkeypatch.setattr("nodeagent.machine.adapters.engine.TIMEOUT_S", 0.5)
     path = tmp_path / "docker.sock"
-    with UnixStreamServer(str(path), _Silent) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    with serving(UnixStreamServer(str(path), _Silent)):
         with pytest.raises(NoAnswer, match="run consul validate in container probe"):
             DockerDaemon(socket=path, name="it").execute("probe", "consul", "validate", "/file")
         _Silent.over.set()
-        server.shutdown()
 
 
 @pytest.mark.lab

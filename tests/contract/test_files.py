@@ -26,6 +26,7 @@ from nodeagent.machine.adapters.web import WebFetcher
 from nodeagent.machine.protocols import Files, Web
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run, wait_until
+from tests.servers import serving
 from tests.unit.fakes import FakeFiles, FakeWeb
 
 LOCAL = LocalFiles()
@@ -601,10 +602,8 @@ class WebRig:
 @pytest.fixture
 def http(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    with own_network(), ThreadingHTTPServer(("127.0.0.1", 0), _Server) as server:
-        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    with own_network(), serving(ThreadingHTTPServer(("127.0.0.1", 0), _Server)) as server:
         yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
 
 
 @pytest.fixture(params=["fake", pytest.param("real", marks=[pytest.mark.lab, needs_root])])

@@ -14,6 +14,7 @@ import pytest
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.metadata import MOST_BYTES, PATH, MetadataService
 from nodeagent.machine.model import Droplet
+from tests.servers import serving
 
 WITHIN_S = 0.5
 
@@ -64,12 +65,8 @@ def service(
         def log_message(self, *_: object) -> None:
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            yield MetadataService("127.0.0.1", server.server_port, within_s=WITHIN_S)
-        finally:
-            server.shutdown()
+    with serving(ThreadingHTTPServer(("127.0.0.1", 0), Handler)) as server:
+        yield MetadataService("127.0.0.1", server.server_port, within_s=WITHIN_S)
 
 
 def without(*names: str) -> str:

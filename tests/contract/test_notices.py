@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import threading
 import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -15,6 +14,7 @@ import pytest
 from nodeagent.machine.adapters import notices as adapter
 from nodeagent.machine.adapters.notices import Notices
 from nodeagent.machine.termination_notice import TerminationNotice
+from tests.servers import serving
 
 Pages = dict[tuple[str, str], str]  # by the path, and the header without which it is refused
 
@@ -71,10 +71,8 @@ def notices(pages: Pages, asked: list[str], delays_s: dict[str, float]) -> Itera
         def do_PUT(self) -> None:
             self.do_GET()
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    with serving(ThreadingHTTPServer(("127.0.0.1", 0), Service)) as server:
         yield Notices("127.0.0.1", server.server_port)
-        server.shutdown()
 
 
 NOTHING = TerminationNotice()

@@ -9,7 +9,6 @@ import os
 import platform
 import subprocess
 import sys
-import threading
 import zipfile
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +19,7 @@ import pytest
 
 from nodeagent import __version__, paths
 from tests import programs
+from tests.servers import serving
 from tools import build_release, release_page
 
 HERE = platform.machine()
@@ -110,13 +110,11 @@ def test_the_line_installs_the_program_for_this_processor(computer: Computer) ->
 def test_from_a_web_server_into_a_new_directory(computer: Computer) -> None:
     handler = partial(SimpleHTTPRequestHandler, directory=str(computer.top))
     new = computer.top / "new/bin"
-    with HTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    with serving(HTTPServer(("127.0.0.1", 0), handler)) as server:
         release = f"http://127.0.0.1:{server.server_port}/dist/"
         said = computer.type(release=release, NODEAGENT_BIN=str(new))
         (computer.dist / NAME).rename(computer.top / NAME)
         missing = computer.refusal(release=release)
-        server.shutdown()
     assert said.returncode == 0, said.stderr
     assert (new / "nodeagent").read_bytes() == (computer.top / NAME).read_bytes()
     assert missing.startswith(f"{release}{NAME} could not be fetched: ")

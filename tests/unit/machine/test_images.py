@@ -12,7 +12,6 @@ import hashlib
 import io
 import json
 import tarfile
-import threading
 from collections.abc import Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -22,6 +21,7 @@ import pytest
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.images import Images
+from tests.servers import serving
 
 PROGRAM = b"the program"
 
@@ -104,12 +104,8 @@ class Answers(BaseHTTPRequestHandler):
 @pytest.fixture
 def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Registry]:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    with Registry() as server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
+    with serving(Registry()) as server:
+        yield server
 
 
 def ignore() -> None:
