@@ -209,6 +209,7 @@ MTU_DOUBT = RUN / "mtu-doubt"  # the interface has another MTU than OWN_MTU says
 MISNAMED = RUN / "misnamed"  # the Swarm has another name for this node
 REQUEST_SEEN = RUN / "request-seen"  # a worker's, which Consul's leader has not answered
 QUORUM_LOST = RUN / "quorum-lost"  # too few of the cluster's servers are alive
+CONSUL_LEGACY_ACLS = RUN / "consul-legacy-acls"  # a server has a leader, but no ACL system
 CONSUL_ALONE = RUN / "consul-alone"  # Consul met nobody, though it asks a cloud's list of machines
 
 PORTS_TABLES = ("nodeagent", "nodeagent_held")  # of nftables; they follow from the spec

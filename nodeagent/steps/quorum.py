@@ -46,6 +46,9 @@ LOST_FOR_GOOD_S = 900.0
 # A cloud's list of machines names the one that asks, too, and Consul counts a join to itself: it
 # asks no more. Started anew, it does; once a minute is what the clouds allow a whole cluster.
 ALONE_S = 60.0
+# A server before Consul 1.11 starts in legacy ACL mode, and tries to leave it every 30 s at the
+# least. It can stay there until it is restarted: https://github.com/hashicorp/consul/issues/12320.
+LEGACY_ACLS_S = 60.0
 
 _BRING_SECRETS = (
     "compare the date here and there; if it is right, bring secrets.json of a server that is in "
@@ -85,6 +88,7 @@ class QuorumState:
     now_s: float = 0.0  # by the same clock
     is_alone: bool = False  # by a cloud's list, and it has never been in its cluster
     alone_since: str | None = None  # the file CONSUL_ALONE, see patience.py
+    legacy_acls_since: str | None = None  # the file CONSUL_LEGACY_ACLS, likewise
     restoration: gate.Restoration | None = None  # from a backup, which has to come first
 
     @property
@@ -115,7 +119,13 @@ def observe(spec: Spec, host: Host) -> QuorumState:
             raise
         return replace(state, trouble=trouble)
     lost_since = host.files.read(paths.QUORUM_LOST)
-    state = replace(state, leader=leader, lost_since=lost_since)
+    state = replace(
+        state,
+        leader=leader,
+        lost_since=lost_since,
+        legacy_acls_since=host.files.read(paths.CONSUL_LEGACY_ACLS),
+        now_s=host.clock.monotonic(),
+    )
     if leader:
         return _observe_led(spec, host, state)
     return _observe_leaderless(spec, host, state)
@@ -196,7 +206,6 @@ def _observe_leaderless(spec: Spec, host: Host, state: QuorumState) -> QuorumSta
         state,
         trouble=_key_trouble(spec, host, state),
         was_led=spec.is_server and was_in_cluster,
-        now_s=host.clock.monotonic(),
         is_alone=asks_cloud(spec) and has_met_nobody,
         alone_since=host.files.read(paths.CONSUL_ALONE),
     )
@@ -267,6 +276,8 @@ def diff(spec: Spec, state: QuorumState) -> Plan:
     """Wait for a leader and a majority of servers in DNS; join servers that `join` names."""
     if state.trouble:
         return block(state.trouble, fix=_BRING_SECRETS)
+    if state.legacy_acls_since is not None and state.is_known is not None:
+        return change(RemoveFile(paths.CONSUL_LEGACY_ACLS))
     if state.leader:
         return _with_leader(spec, state)
     present = {member.address for member in state.living_others}
@@ -288,7 +299,7 @@ def _with_leader(spec: Spec, state: QuorumState) -> Plan:
     if state.lost_since is not None:
         return change(RemoveFile(paths.QUORUM_LOST))
     if state.is_known is None:
-        return wait("Consul to start its access rules")
+        return _wait_for_acls(spec, state)
     if not state.is_known:
         return _unknown_token(spec, state)
     if state.access is not None:
@@ -310,6 +321,28 @@ def _with_leader(spec: Spec, state: QuorumState) -> Plan:
         return change(WriteFile(paths.VOTER_NAMES, state.new_names, 0o600))
     leader = state.leader.partition(":")[0]
     return done(f"{named} of {spec.servers} servers, leader {leader}{_pretenders(state)}")
+
+
+def _wait_for_acls(spec: Spec, state: QuorumState) -> Plan:
+    """Wait for Consul's ACL system, and restart a server on which it does not start."""
+    words = "Consul to start its access rules"
+    if not spec.is_server:  # a worker's Consul only passes on what a server answers
+        return wait(words)
+    return outlast(
+        paths.CONSUL_LEGACY_ACLS,
+        noted=state.legacy_acls_since,
+        now_s=state.now_s,
+        trouble="legacy",
+        lasts_s=LEGACY_ACLS_S,
+        words=words,
+        cure=_restart_consul(spec, "it has a leader, but stays in legacy ACL mode"),
+    )
+
+
+def _restart_consul(spec: Spec, reason: str) -> Change:
+    if spec.consul.runtime == "container":
+        return RestartContainer(CONTAINER, reason)
+    return RestartUnit(paths.CONSUL_UNIT, reason)
 
 
 def _count_servers_in_dns(state: QuorumState) -> int:
@@ -339,10 +372,6 @@ def _without_quorum(
 
 def _ask_cloud_again(spec: Spec, state: QuorumState, words: str) -> Plan:
     """Restart Consul once it has been alone for ALONE_S; see there."""
-    reason = "it has found no other node, and has to ask the cloud again"
-    cure: Change = RestartContainer(CONTAINER, reason)
-    if spec.consul.runtime != "container":
-        cure = RestartUnit(paths.CONSUL_UNIT, reason)
     return outlast(
         paths.CONSUL_ALONE,
         noted=state.alone_since,
@@ -350,7 +379,7 @@ def _ask_cloud_again(spec: Spec, state: QuorumState, words: str) -> Plan:
         trouble="alone",
         lasts_s=ALONE_S,
         words=words,
-        cure=cure,
+        cure=_restart_consul(spec, "it has found no other node, and has to ask the cloud again"),
     )
 
 

@@ -41,8 +41,36 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         pytest.param(
             make_spec(),
             replace(LED, is_known=None),
-            ["wait Consul to start its access rules"],
+            ["do write /run/nodeagent/consul-legacy-acls"],
             id="a-leader-that-has-only-just-come",
+        ),
+        pytest.param(
+            make_spec(),
+            replace(LED, is_known=None, legacy_acls_since="10.0 legacy", now_s=69.0),
+            ["wait Consul to start its access rules"],
+            id="legacy-acl-mode-for-a-while",
+        ),
+        pytest.param(
+            make_spec(),
+            replace(LED, is_known=None, legacy_acls_since="10.0 legacy", now_s=70.0),
+            [
+                "do remove /run/nodeagent/consul-legacy-acls",
+                "do restart container consul in the System Engine: it has a leader, but stays "
+                "in legacy ACL mode",
+            ],
+            id="legacy-acl-mode-for-a-minute",
+        ),
+        pytest.param(
+            make_spec(role="worker"),
+            replace(LED, is_known=None, now_s=70.0),
+            ["wait Consul to start its access rules"],
+            id="a-worker-of-a-server-in-legacy-acl-mode",
+        ),
+        pytest.param(
+            make_spec(),
+            replace(LED, legacy_acls_since="10.0 legacy", now_s=70.0),
+            ["do remove /run/nodeagent/consul-legacy-acls"],
+            id="it-has-left-legacy-acl-mode",
         ),
         pytest.param(
             make_spec(),
