@@ -27,7 +27,7 @@ from nodeagent import __build__, __version__
 from nodeagent.commands.arguments import Parser
 from nodeagent.commands.verbs import VERBS
 from nodeagent.errors import Exit, HostError, NodeagentError
-from nodeagent.machine.adapters import streams
+from nodeagent.machine.adapters import standard_streams
 
 EXIT_CODES = """\
 exit codes:
@@ -56,19 +56,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     ends with its traceback and exit code 1.
     """
     words = sys.argv[1:] if argv is None else argv
-    streams.prepare()
+    standard_streams.prepare()
     try:
         try:
             return _run(words)
         finally:
             sys.stdout.flush()  # at its own exit, Python would report an error here in its own way
     except BrokenPipeError:
-        streams.drop_output()
+        standard_streams.drop_output()
         return Exit.OK
     except OSError as error:
-        if not streams.is_full(error):
+        if not standard_streams.is_full(error):
             raise
-        streams.drop_output()
+        standard_streams.drop_output()
         failure = HostError("write to", "standard output", error.strerror)
         print(f"nodeagent: {failure}", file=sys.stderr)
         return failure.exit_code

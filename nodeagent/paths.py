@@ -8,8 +8,8 @@ program touches on a machine. Three directories say how long a file lasts:
 - /run/nodeagent (`RUN`): what is true for one boot only.
 
 `reset` removes all three. A new file in `STATE` that is right for this one machine only has to be
-added to two lists: of what is removed from images (`operations/image.py`), and of what is put aside
-when a disk was copied as it was (`agent/before_daemons.py`).
+added to two lists: of what is removed from images (`operations/provision/machine_image.py`), and of what is put aside
+when a disk was copied as it was (`agent/cloned_disk.py`).
 """
 
 from pathlib import Path
@@ -19,7 +19,9 @@ from pathlib import Path
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # ours: which disks STATE and the Engine's data are on
-PORTS = Path("/etc/nodeagent/ports")  # ours: the rules for published ports, see steps/ports.py
+PORTS = Path(
+    "/etc/nodeagent/ports"
+)  # ours: the rules for published ports, see features/ports/step.py
 
 # The machine
 
@@ -110,7 +112,7 @@ SHELL_FILES = (  # completions and the manual page, where shells and man look fo
 # What lasts: about this node
 
 STATE = Path("/var/lib/nodeagent")
-IDENTITY = STATE / "identity.json"  # whose state this is: see steps/identity.py
+IDENTITY = STATE / "identity.json"  # whose state this is: see steps/node/identity.py
 ASIDE = STATE / "aside"  # what came with a copied disk or has become useless, in numbered folders
 PAUSED = STATE / "paused"  # since when, by whom and why: see converge/pause.py
 KERNEL_REBOOT = STATE / "kernel-reboot"  # in which boot this node asked for its one reboot
@@ -119,16 +121,22 @@ OWN_MTU = STATE / "own-mtu"  # that of the cluster address, where it has been be
 CLUSTER_MTU = STATE / "cluster-mtu"  # the smallest of all nodes, where that is below 1500
 DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
-PICTURES = STATE / "pictures.json"  # of this node, for `diagnose` and `changes`: picture/album.py
+PICTURES = (
+    STATE / "pictures.json"
+)  # of this node, for `diagnose` and `changes`: diagnose/baseline/snapshot_history.py
 UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and done
 UPDATE_TURN = STATE / "update-turn"  # which turn it is to make use of
 UPDATE_ASKED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
 WENT_DOWN = STATE / "went-down"  # the boot at whose end this node asked to be drained
-TRAITS_TOLD = STATE / "traits-told"  # the servers may know labels of this node: steps/labels.py
-ADOPTED = STATE / "adopted.json"  # its Engine was in its Swarm before: see steps/adoption.py
-BAKED = STATE / "baked.yaml"  # what this machine's image was baked with: operations/baked.py
+TRAITS_TOLD = (
+    STATE / "traits-told"
+)  # the servers may know labels of this node: steps/swarm/node_labels.py
+ADOPTED = STATE / "adopted.json"  # its Engine was in its Swarm before: see steps/node/adoption.py
+BAKED = (
+    STATE / "baked.yaml"
+)  # what this machine's image was baked with: operations/provision/baked_settings.py
 COLD = STATE / "cold"  # what `recover` copied or set aside, by date
-BACKUPS = STATE / "backups"  # of the whole cluster: see steps/backups/shelf.py
+BACKUPS = STATE / "backups"  # of the whole cluster: see features/backups/retention.py
 BACKUP_WORK = STATE / "backup-work"  # while one is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 SPARE_BYTES = 256 << 20  # what backups leave of their disk
@@ -159,7 +167,7 @@ CONSUL_DATA = CONSUL / "data"
 CONSUL_KEYRING = CONSUL_DATA / "serf" / "local.keyring"
 CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # whom its gossip has met
 CONSUL_TOKENS = CONSUL / "tokens.json"  # those that this program shows to Consul
-VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see steps/voter_names.py
+VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see steps/consul/voter_names.py
 CONSUL_BINARY = CONSUL / "bin" / "consul"  # where systemd runs it
 CONSUL_BINARY_OF = CONSUL_BINARY.with_suffix(".sha256")  # what it was made from
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import get_args
 
 from nodeagent.errors import Secret
-from nodeagent.operations import userdata
+from nodeagent.operations.provision import cloud_config
 from nodeagent.spec import spec
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "cloud-init"
@@ -21,7 +21,7 @@ def path_of(role: spec.Role) -> Path:
 def example(role: spec.Role) -> str:
     """Return the user-data of the example's cluster."""
     cluster = spec.load(EXAMPLES / "cluster.example.yaml", spec.Cluster)
-    return userdata.render(cluster, role, NO_KEYS)
+    return cloud_config.render(cluster, role, NO_KEYS)
 
 
 if __name__ == "__main__":

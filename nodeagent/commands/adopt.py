@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.bootstrap import check_name, make_bootstrap, read_list, running_file
+from nodeagent.commands.common import make_loop, need_root
 from nodeagent.commands.drain import drainer_of, say
-from nodeagent.commands.node import make_loop, need_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.converge.cycle import Cycle
-    from nodeagent.operations.adoption.here import Autolock
-    from nodeagent.operations.machines import Target
+    from nodeagent.operations.adoption.on_node import Autolock
+    from nodeagent.operations.provision.machine_list import Target
 
 READY_S = 900.0  # for a node to restart its Engine in its turn, and to be ready
 
@@ -56,8 +56,8 @@ def run(arguments: argparse.Namespace) -> int:
         return _over_ssh(arguments)
     if arguments.options or arguments.as_found:
         need_root("adopt")
-        from nodeagent.machine.adapters.node import this_machine
-        from nodeagent.operations.adoption.here import Autolock
+        from nodeagent.machine.adapters.local_host import this_machine
+        from nodeagent.operations.adoption.on_node import Autolock
 
         _switch(Autolock.of(this_machine()), is_as_found=arguments.as_found)
         return Exit.OK
@@ -67,8 +67,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _over_ssh(arguments: argparse.Namespace) -> int:
-    from nodeagent.operations import cluster_files
-    from nodeagent.operations.adoption.remote import Adopter
+    from nodeagent.operations.adoption.over_ssh import Adopter
+    from nodeagent.operations.provision import cluster_files
 
     check_name(arguments.name)
     given = _given(arguments.machines)
@@ -92,14 +92,14 @@ def _over_ssh(arguments: argparse.Namespace) -> int:
 
 
 def _given(machines_or_login: str) -> tuple[Target, ...]:
-    from nodeagent.operations import machines
+    from nodeagent.operations.provision import machine_list
 
     if machines_or_login == "-" or Path(machines_or_login).exists():
-        return machines.parse_lines(read_list(Path(machines_or_login)))
-    if not machines.LOGIN.fullmatch(machines_or_login):
+        return machine_list.parse_lines(read_list(Path(machines_or_login)))
+    if not machine_list.LOGIN.fullmatch(machines_or_login):
         raise UsageError(f"{machines_or_login!r} is neither a file nor an address to log in")
     address = machines_or_login.rpartition("@")[2]
-    return (machines.Target(address, machines_or_login, address, "server"),)
+    return (machine_list.Target(address, machines_or_login, address, "server"),)
 
 
 def _tell(paragraph: str) -> None:
@@ -116,14 +116,14 @@ def _this_machine(arguments: argparse.Namespace) -> int:
     """Record the adoption, and install: the agent does the rest."""
     need_root("adopt")
     os.umask(0o022)  # as `install`
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import install
-    from nodeagent.operations.adoption import here
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations.adoption import on_node
+    from nodeagent.operations.provision import install
     from nodeagent.spec import spec
 
     host = this_machine()
     node = spec.load(arguments.spec_file, spec.Spec)
-    adoption = here.adoption_of(node, host)
+    adoption = on_node.adoption_of(node, host)
     _tell(
         f"This machine becomes a {node.role} of cluster {node.cluster} at {adoption.address}, and "
         "gets nodeagent and a Consul. Its Engine, with its options and its place in the Swarm, "
@@ -139,7 +139,7 @@ def _this_machine(arguments: argparse.Namespace) -> int:
 def _switch(lock: Autolock, *, is_as_found: bool) -> None:
     from nodeagent.agent import status
     from nodeagent.converge import pause
-    from nodeagent.operations.adoption import here
+    from nodeagent.operations.adoption import on_node
 
     def is_over(cycle: Cycle) -> bool:
         was_locked = "state is locked" in cycle.sentence and bool(lock.key.reveal())
@@ -151,18 +151,18 @@ def _switch(lock: Autolock, *, is_as_found: bool) -> None:
         return make_loop(arguments, status.Lines(sys.stdout)).run(is_over, READY_S)
 
     pause.refuse_if_paused(lock.host.files)
-    here.switch(drainer_of(), converge, say, is_as_found=is_as_found)
+    on_node.switch(drainer_of(), converge, say, is_as_found=is_as_found)
 
 
 def let_go(lock: Autolock) -> None:
     """Prepare an adopted node for `reset`: drained while its options go, if that can be."""
-    from nodeagent.operations.adoption import here
-    from nodeagent.steps.adoption import Adoption
+    from nodeagent.operations.adoption import on_node
+    from nodeagent.steps.node.adoption import Adoption
 
     if not lock.host.files.exists(paths.SPEC):
         return
     drainer = drainer_of()
     adoption = Adoption.read(lock.host.files)
-    if adoption is not None and not adoption.is_as_found and here.can_be_drained(drainer):
+    if adoption is not None and not adoption.is_as_found and on_node.can_be_drained(drainer):
         _switch(lock, is_as_found=True)
-    here.release(drainer.spec, lock.host)
+    on_node.release(drainer.spec, lock.host)

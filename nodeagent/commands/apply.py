@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 from nodeagent.commands.arguments import add_spec_option, add_verb, seconds
-from nodeagent.commands.node import exit_code, is_final, make_loop, need_root
+from nodeagent.commands.common import exit_code, is_final, make_loop, need_root
 
 
 def add_to(verbs: Any) -> None:

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.operations.backups.contents import Backup
-    from nodeagent.operations.backups.keep import Keeper
-    from nodeagent.operations.backups.source import Source
+    from nodeagent.features.backups.contents import Backup
+    from nodeagent.features.backups.job import Keeper
+    from nodeagent.features.backups.restore_source import Source
 
 PATIENCE_S = 600.0  # for which --now waits for other work on the backups
 AGAIN_S = 0.2
@@ -61,10 +61,10 @@ def run(arguments: argparse.Namespace) -> int:
 def this_keeper() -> Keeper:
     """Return this node's, with the spec as the agent has it."""
     need_root("backup")
+    from nodeagent.features.backups.job import Keeper
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.machine.protocols import not_notifying
-    from nodeagent.operations.backups.keep import Keeper
     from nodeagent.spec import metadata, spec
 
     host = not_notifying(this_machine())
@@ -73,7 +73,7 @@ def this_keeper() -> Keeper:
 
 
 def _take_now() -> None:
-    from nodeagent.steps.backups import shelf
+    from nodeagent.features.backups import retention
 
     keeper = this_keeper()
     files, clock = keeper.host.files, keeper.host.clock
@@ -86,7 +86,7 @@ def _take_now() -> None:
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
                 failures = keeper.send().failures
-                for command in failures.keys() & {shelf.BEFORE, shelf.SEND}:
+                for command in failures.keys() & {retention.BEFORE, retention.SEND}:
                     raise HostError("run", command, failures[command].words)
                 return
         clock.wait(AGAIN_S)
@@ -94,7 +94,7 @@ def _take_now() -> None:
 
 
 def _list(*, is_json: bool) -> None:
-    from nodeagent.operations.backups import listing
+    from nodeagent.features.backups import listing
 
     listed = listing.read(this_keeper())
     if is_json:
@@ -104,7 +104,7 @@ def _list(*, is_json: bool) -> None:
 
 
 def _show(arguments: argparse.Namespace) -> None:
-    from nodeagent.operations.backups import contents
+    from nodeagent.features.backups import contents
 
     backup = _open(arguments, _paths(arguments)[0])
     say(contents.describe(backup))
@@ -118,7 +118,7 @@ def _show(arguments: argparse.Namespace) -> None:
 
 
 def _bring_back(arguments: argparse.Namespace) -> None:
-    from nodeagent.operations.backups import bring_back, contents
+    from nodeagent.features.backups import contents, restore_object
 
     kind, _, name = arguments.bring_back.partition("/")
     if kind not in contents.KINDS or not name:
@@ -129,7 +129,7 @@ def _bring_back(arguments: argparse.Namespace) -> None:
         raise RefusedError("only a server can change the Swarm: run it on one")
     for backup in _each_whole(arguments):
         if name in backup.named(kind) or arguments.file is not None:
-            bring_back.bring_back(kind, name, backup, keeper.tools, print)
+            restore_object.bring_back(kind, name, backup, keeper.tools, print)
             return
     raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
 
@@ -142,25 +142,25 @@ def _each_whole(arguments: argparse.Namespace) -> Iterator[Backup]:
 
 
 def _paths(arguments: argparse.Namespace) -> list[Path]:
+    from nodeagent.features.backups import retention
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.steps.backups import shelf
 
     files = LocalFiles()
     if arguments.file is not None:
-        is_of_list = shelf.taken_at(str(arguments.file)) and not files.exists(arguments.file)
+        is_of_list = retention.taken_at(str(arguments.file)) and not files.exists(arguments.file)
         return [paths.BACKUPS / arguments.file if is_of_list else arguments.file]
     need_root("backup")
-    names = shelf.backups_among(files.names(paths.BACKUPS))
+    names = retention.backups_among(files.names(paths.BACKUPS))
     if not names:
         raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
     return [paths.BACKUPS / name for name in reversed(names)]
 
 
 def _open(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
+    from nodeagent.features.backups import contents
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.operations.backups import contents
     from nodeagent.spec import secrets
 
     files, pki = LocalFiles(), LocalPki()
@@ -175,15 +175,17 @@ def _open(arguments: argparse.Namespace, path: Path, into: Path | None = None) -
 
 def open_source(path: Path, cluster: str, secrets_file: Path | None) -> Source:
     """Open the backup that a cluster is to be restored from, and say on stderr what is in it."""
+    from nodeagent.features.backups import contents, restore_source
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.operations.backups import contents, source
 
     files = LocalFiles()
     if not files.exists(path):
         raise UsageError(f"there is no file {path}: name a backup of the cluster")
-    opened = source.open_here(path, cluster, secrets_file, LocalBackupTools(), files, LocalPki())
+    opened = restore_source.open_here(
+        path, cluster, secrets_file, LocalBackupTools(), files, LocalPki()
+    )
     say(contents.describe(opened.backup), sys.stderr)
     return opened
 

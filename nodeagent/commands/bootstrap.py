@@ -1,7 +1,7 @@
 """The verb `bootstrap`: machines that are there become a cluster, over SSH.
 
 It runs on the owner's computer and needs no root there. Its lines tell how far it has come; the
-work is done in `operations/bootstrap.py`.
+work is done in `operations/provision/bootstrap.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from nodeagent.commands.backup import open_source
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.operations.bootstrap import Bootstrap
+    from nodeagent.operations.provision.bootstrap import Bootstrap
 
 
 def add_to(verbs: Any) -> None:
@@ -51,13 +51,13 @@ def run(arguments: argparse.Namespace) -> int:
     Raises UsageError for a name or a list of machines that cannot be used, and what
     `Bootstrap.run` raises.
     """
-    from nodeagent.operations import cluster_files, machines
-    from nodeagent.operations.bootstrap import Order
+    from nodeagent.operations.provision import cluster_files, machine_list
+    from nodeagent.operations.provision.bootstrap import Order
 
     check_name(arguments.name)
     text = read_list(arguments.machines)
     servers = [name for name in arguments.servers.split(",") if name]
-    targets = machines.parse(text, servers)
+    targets = machine_list.parse(text, servers)
     program = arguments.program or running_file()
     source = None
     if arguments.restore is not None:
@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def check_name(name: str) -> None:
     """Raise UsageError unless a cluster can have this name."""
-    from nodeagent.spec.kinds import NAME
+    from nodeagent.spec.value_types import NAME
 
     if NAME.fault(name) is not None:
         raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
@@ -95,10 +95,10 @@ def make_bootstrap(directory: Path) -> Bootstrap:
     """Return what reaches machines from here, and make the cluster's directory for their keys."""
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
+    from nodeagent.machine.adapters.http_download import WebFetcher
     from nodeagent.machine.adapters.pki import LocalPki
     from nodeagent.machine.adapters.ssh import SshClient
-    from nodeagent.machine.adapters.web import WebFetcher
-    from nodeagent.operations.bootstrap import Bootstrap
+    from nodeagent.operations.provision.bootstrap import Bootstrap
 
     def say(line: str) -> None:
         # In one write: several machines are worked on at once, and print would split a line.
@@ -119,7 +119,7 @@ def make_bootstrap(directory: Path) -> Bootstrap:
 
 def running_file() -> Path:
     """Return the file of a release that runs here; raises UsageError for any other installation."""
-    from nodeagent.operations.install import running_program
+    from nodeagent.operations.provision.install import running_program
 
     file = running_program().file
     if file is None:

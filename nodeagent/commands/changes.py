@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
-from nodeagent.commands.picture import keep, make_context
+from nodeagent.commands.common import need_root
+from nodeagent.commands.record_baseline import keep, make_context
 from nodeagent.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
+    from nodeagent.diagnose.baseline.peer_baseline import Sketch
     from nodeagent.diagnose.facts import Context
     from nodeagent.machine.model import JsonObject
-    from nodeagent.picture.siblings import Sketch
 
 SPANS_S = {"m": 60, "h": 3600, "d": 86400, "w": 604800}
 NO_PICTURE = (
@@ -76,8 +76,8 @@ def point_in_time(text: str) -> float:
 
 def read_sketch(path: Path) -> Sketch:
     """Return what `--sketch` printed; raises UsageError when the file is none."""
+    from nodeagent.diagnose.baseline.peer_baseline import Sketch
     from nodeagent.machine.adapters import input_file
-    from nodeagent.picture.siblings import Sketch
 
     try:
         sketch = Sketch.parse(input_file.decode(input_file.read(path)))
@@ -119,30 +119,30 @@ def _remember_as_meant() -> int:
 
 
 def _own_sketch(context: Context) -> str:
-    from nodeagent.diagnose.facts import before
-    from nodeagent.picture.siblings import Sketch
+    from nodeagent.diagnose.baseline.peer_baseline import Sketch
+    from nodeagent.diagnose.facts import baseline_diff
 
-    well = context.once(before.well)
+    well = context.once(baseline_diff.well)
     if not well.at or well.sibling:
         raise HostError("find", "a picture of this node while it was well", NO_PICTURE)
     return Sketch(context.probes.hostname(), well.at, well.picture, well.worked).dump()
 
 
 def _take_back(context: Context, path: Path, since: float | None) -> str:
-    from nodeagent.diagnose.facts import before
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations.put_back import put_back
+    from nodeagent.diagnose.baseline.revert_file import put_back
+    from nodeagent.diagnose.facts import baseline_diff
+    from nodeagent.machine.adapters.local_host import this_machine
 
-    album = context.once(before.kept_album)
+    album = context.once(baseline_diff.kept_album)
     at = since or album.well_at
     if not at or not album.latest:
         raise HostError("find", "a picture of this node while it was well", NO_PICTURE)
-    return put_back(this_machine(), path, album.as_of(at), context.once(before.picture_now))
+    return put_back(this_machine(), path, album.as_of(at), context.once(baseline_diff.picture_now))
 
 
 def _show(context: Context, arguments: argparse.Namespace) -> None:
     from nodeagent.agent.status import columns
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.machine.redaction import Redactor
     from nodeagent.operations import change_list
 

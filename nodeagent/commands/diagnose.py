@@ -130,10 +130,10 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
     Return the last facts, their verdict, and how many seconds both took. While it waits, each new
     verdict is a line on standard error.
     """
-    from nodeagent.commands.node import ask_steps
+    from nodeagent.commands.common import ask_steps
     from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose.concurrent_changes import steady_look
     from nodeagent.diagnose.facts import Comparison, Context
-    from nodeagent.diagnose.steady import steady_look
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.probes import LocalProbes
 
@@ -225,14 +225,14 @@ def cause_of_trouble() -> str:
     The agent cannot collect the facts in its own process: its unit is a sandbox that sees a
     read-only disk and no firewall. So systemd-run starts the verb outside, as a person would.
     """
-    from nodeagent.machine.adapters import program
+    from nodeagent.machine.adapters import subprocesses
 
     outside_sandbox = ("systemd-run", "--quiet", "--collect", "--wait", "--pipe")
     time_limit = f"--property=RuntimeMaxSec={TROUBLE_S}"
     ask = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
     command = (*outside_sandbox, time_limit, "/bin/sh", "-c", ask)
     try:
-        answer = program.run(*command, timeout_s=TROUBLE_S)
+        answer = subprocesses.run(*command, timeout_s=TROUBLE_S)
         verdict = json_text.parse(answer)["verdict"]
         is_of_the_agent = verdict["check"].startswith("ag.")
         if verdict["outcome"] == "fail" and not is_of_the_agent:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb, seconds
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, RefusedError
 
 if TYPE_CHECKING:
-    from nodeagent.steps.drain.asking import Drainer
+    from nodeagent.features.drain.drain_client import Drainer
 
 
 def add_to(verbs: Any) -> None:
@@ -41,15 +41,15 @@ def run(arguments: argparse.Namespace) -> int:
     Raises RefusedError where nobody can drain this node.
     """
     need_root("drain")
-    from nodeagent.steps.drain import records
+    from nodeagent.steps.records import drain_records
 
-    if arguments.timeout > records.LONGEST_MOVE_S:
-        raise RefusedError(f"--timeout is {records.LONGEST_MOVE_S} at most")
+    if arguments.timeout > drain_records.LONGEST_MOVE_S:
+        raise RefusedError(f"--timeout is {drain_records.LONGEST_MOVE_S} at most")
     drainer = drainer_of(arguments.node)
     _check(drainer)
     if arguments.back:
         return _bring_back(drainer)
-    request = drainer.ask(records.ASKED, int(arguments.timeout), is_forced=arguments.force)
+    request = drainer.ask(drain_records.ASKED, int(arguments.timeout), is_forced=arguments.force)
     answer = drainer.follow(request, say)
     node = drainer.node
     if answer.state == "done":
@@ -66,10 +66,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 def drainer_of(node: str | None = None) -> Drainer:
     """Return what speaks for a node, or for this one."""
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.features.drain.drain_client import Drainer
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.machine.model import short_name
     from nodeagent.spec import spec
-    from nodeagent.steps.drain.asking import Drainer
 
     host = this_machine()
     name = short_name(node) if node else host.network.hostname()

@@ -2,7 +2,7 @@
 
 A machine becomes an image in that order: `bake` puts in what all nodes of a cluster share, `seal`
 takes out what must be one machine's own, and `verify-image` looks whether any of that is left, also
-in an image that was made without the other two. The work is done in `operations/image.py`.
+in an image that was made without the other two. The work is done in `operations/provision/machine_image.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, UsageError
 
 
@@ -58,13 +58,13 @@ def add_to(verbs: Any) -> None:
 def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
     need_root("bake")
-    from nodeagent.commands import given_spec
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import image
+    from nodeagent.commands import spec_argument
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations.provision import machine_image
     from nodeagent.spec import spec
 
-    cluster = given_spec.load(arguments.cluster, spec.Cluster)
-    image.bake(cluster, this_machine())
+    cluster = spec_argument.load(arguments.cluster, spec.Cluster)
+    machine_image.bake(cluster, this_machine())
     return Exit.OK
 
 
@@ -74,10 +74,10 @@ def run_seal(arguments: argparse.Namespace) -> int:
     Raises RefusedError where a node or the last copy of a key would be lost, unless `--force`.
     """
     need_root("seal")
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import image
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations.provision import machine_image
 
-    image.seal(this_machine(), force=arguments.force)
+    machine_image.seal(this_machine(), force=arguments.force)
     print("sealed: power it off and make the image; if it boots before, seal it again")
     return Exit.OK
 
@@ -88,8 +88,8 @@ def run_verify(arguments: argparse.Namespace) -> int:
     An image that is mounted at `--root` is only read: none of its programs is run.
     """
     need_root("verify-image")
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import image
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations.provision import machine_image
 
     host = this_machine()
     root = arguments.root
@@ -99,7 +99,7 @@ def run_verify(arguments: argparse.Namespace) -> int:
         raise UsageError(f"{root} has no /etc: mount the image's root file system there")
     leftovers = [
         {"path": str(leftover.path), "why": leftover.reason, "fix": leftover.fix(root)}
-        for leftover in image.leftovers(host)
+        for leftover in machine_image.leftovers(host)
     ]
     if arguments.json:
         print(json.dumps({"schema_version": 1, "leftovers": leftovers}, indent=2))

@@ -1,7 +1,7 @@
 """The verb `install`: put the program, its systemd units and a spec in place.
 
 User-data of new machines ends in this verb, and so does an upgrade: what is right already is left
-as it is. The work is done in `operations/install.py`.
+as it is. The work is done in `operations/provision/install.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit
 
 
@@ -44,8 +44,8 @@ def run(arguments: argparse.Namespace) -> int:
     # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody
     # has to be able to read the program.
     os.umask(0o022)
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import install
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations.provision import install
 
     install.install(
         this_machine(),

@@ -1,6 +1,6 @@
 """The verb `leave`: take this node out of its cluster.
 
-It is the agent's loop with one step in place of all others, `operations/leave.py`. That step drains
+It is the agent's loop with one step in place of all others, `operations/leave/leave_cluster.py`. That step drains
 the node and gives up its places in the Swarm and in Consul, round after round, by what is still
 there; so a run that was killed or has given up is made up for by the next one.
 """
@@ -13,7 +13,7 @@ import time
 from typing import Any
 
 from nodeagent.commands.arguments import add_spec_option, add_verb, seconds
-from nodeagent.commands.node import exit_code, is_final, make_loop, need_root
+from nodeagent.commands.common import exit_code, is_final, make_loop, need_root
 
 
 def add_to(verbs: Any) -> None:
@@ -45,9 +45,9 @@ def run(arguments: argparse.Namespace) -> int:
     need_root("leave")
     from nodeagent.agent import status
     from nodeagent.converge import pause
-    from nodeagent.operations import leave
+    from nodeagent.operations.leave import leave_cluster
 
-    step = leave.leave(without_quorum=arguments.without_quorum, attempt=str(time.time_ns()))
+    step = leave_cluster.leave(without_quorum=arguments.without_quorum, attempt=str(time.time_ns()))
     loop = make_loop(arguments, status.Lines(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)

@@ -11,7 +11,7 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit
 
 
@@ -38,7 +38,7 @@ def run_pause(arguments: argparse.Namespace) -> int:
     """
     need_root("pause")
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
 
     user = os.environ.get("SUDO_USER", "root")
     reason = " ".join(arguments.reason)
@@ -53,7 +53,7 @@ def run_resume(_arguments: argparse.Namespace) -> int:
     """Return 0, also when the node was not paused."""
     need_root("resume")
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
 
     files = this_machine().files
     ended_pause = pause.read(files)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
-from nodeagent.commands.node import need_root, steps_now
+from nodeagent.commands.common import need_root, steps_now
 from nodeagent.errors import Exit, HostError
 
 if TYPE_CHECKING:
@@ -75,10 +75,10 @@ def look_ahead(tell: Tell, spec_path: Path = paths.SPEC) -> None:
     """Tell what each step would do, in this process, which can be the agent's."""
     from nodeagent.agent.status import plan_row
     from nodeagent.converge import cycle
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.machine.protocols import not_notifying
     from nodeagent.spec import spec
-    from nodeagent.steps import consul_runtime
+    from nodeagent.steps.consul import consul_runtime
 
     host = not_notifying(this_machine())
     loaded_spec = spec.load(spec_path, spec.Spec)

@@ -2,7 +2,7 @@
 
 Consul and the Swarm's managers need a majority to decide anything. When most servers are gone and
 will not be back, an operator names them here, and the one that is left starts again alone, with all
-data it has. Other survivors then `--rejoin` it. The work is done in `operations/recover.py`.
+data it has. Other survivors then `--rejoin` it. The work is done in `operations/recover/lost_quorum.py`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, UsageError
 
 
@@ -48,10 +48,10 @@ def run(arguments: argparse.Namespace) -> int:
     """
     need_root("recover")
     from nodeagent.converge import cycle, pause
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import recover
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations.recover import lost_quorum
     from nodeagent.spec import spec
-    from nodeagent.steps import consul_runtime
+    from nodeagent.steps.consul import consul_runtime
 
     if arguments.rejoin and arguments.gone:
         raise UsageError(
@@ -62,16 +62,16 @@ def run(arguments: argparse.Namespace) -> int:
     node_spec = consul_runtime.settle(loaded_spec, host)
     if not node_spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
-    copies = recover.cold(host.clock.now())
+    copies = lost_quorum.cold(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
-    request = recover.Request(copies, gone_servers, arguments.rejoin)
+    request = lost_quorum.Request(copies, gone_servers, arguments.rejoin)
 
     def say(line: str) -> None:
         print(line, flush=True)
 
     if arguments.yes:
         pause.refuse_if_paused(host.files)
-        recover.recover(node_spec, host, request, say, cycle.make)
+        lost_quorum.recover(node_spec, host, request, say, cycle.make)
     else:
-        recover.show(node_spec, host, request, say)
+        lost_quorum.show(node_spec, host, request, say)
     return Exit.OK

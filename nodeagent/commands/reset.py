@@ -12,7 +12,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.commands.adopt import let_go
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import exit_code, need_root
+from nodeagent.commands.common import exit_code, need_root
 from nodeagent.errors import RefusedError
 
 
@@ -43,9 +43,9 @@ def run(arguments: argparse.Namespace) -> int:
     """
     need_root("reset")
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.operations import reset
-    from nodeagent.operations.adoption.here import Autolock
+    from nodeagent.operations.adoption.on_node import Autolock
 
     host = this_machine()
     pause.refuse_if_paused(host.files)

@@ -1,6 +1,6 @@
 """The verb `run`: the agent itself, as its systemd unit starts it.
 
-This file puts the agent together: the loop (`agent/daemon.py`), and what goes on beside its steps:
+This file puts the agent together: the loop (`agent/main_loop.py`), and what goes on beside its steps:
 the boot's timeline, pictures, backups, files for new machines, the causes of trouble, answers to
 other commands, and the containers' services in Consul.
 """
@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
+from nodeagent.commands.common import is_final, look_at_steps, make_loop, need_root, need_spec_file
 from nodeagent.commands.diagnose import cause_of_trouble
-from nodeagent.commands.node import is_final, look_at_steps, make_loop, need_root, need_spec_file
 from nodeagent.commands.plan import look_ahead
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine import json_text
 
 if TYPE_CHECKING:
-    from nodeagent.agent.sharing import Listens
+    from nodeagent.agent.artifact_server import Listens
     from nodeagent.converge.cycle import Cycle
-    from nodeagent.discovery.edge import Relay
-    from nodeagent.discovery.everywhere import Publisher
-    from nodeagent.discovery.registrar import Registrar
+    from nodeagent.features.services.external_dns import Relay
+    from nodeagent.features.services.ingress_services import Publisher
+    from nodeagent.features.services.registrar import Registrar
     from nodeagent.machine.protocols import Files
     from nodeagent.spec.spec import Spec
 
@@ -47,12 +47,12 @@ def add_to(verbs: Any) -> None:
 
 
 def file_server() -> Listens:
-    """Return what gives files to new machines; see agent/sharing.py."""
-    from nodeagent.agent import sharing
+    """Return what gives files to new machines; see agent/artifact_server.py."""
+    from nodeagent.agent import artifact_server
     from nodeagent.machine.adapters.file_server import FileServer
     from nodeagent.machine.adapters.files import LocalFiles
 
-    return FileServer(partial(sharing.places, LocalFiles()))
+    return FileServer(partial(artifact_server.places, LocalFiles()))
 
 
 def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
@@ -60,11 +60,11 @@ def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
 
     Both have connections of their own, for they go on beside the loop.
     """
-    from nodeagent.discovery.everywhere import Publisher
-    from nodeagent.discovery.registrar import Registrar
-    from nodeagent.machine.adapters.containers import EngineFiles, healthy_containers
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.steps import mode
+    from nodeagent.features.services.ingress_services import Publisher
+    from nodeagent.features.services.registrar import Registrar
+    from nodeagent.machine.adapters.container_watcher import EngineFiles, healthy_containers
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.steps.swarm import mode
 
     host = this_machine()
 
@@ -115,7 +115,7 @@ def _load_spec(arguments: argparse.Namespace) -> Spec:
     try:
         return spec.load(arguments.spec, spec.Spec)
     except SpecError as error:
-        from nodeagent.machine.adapters.node import this_machine
+        from nodeagent.machine.adapters.local_host import this_machine
 
         this_machine().systemd.notify(STATUS=f"blocked: {error.sentence}")
         raise
@@ -129,18 +129,21 @@ def run(arguments: argparse.Namespace) -> int:
     """
     need_root("run")
     gc.disable()  # what is imported stays, and to search it for garbage takes a tenth of the time
-    from nodeagent.machine.adapters import ahead, openssl
+    from nodeagent.machine.adapters import openssl, prefetch
 
     openssl.leave_out()  # before anything imports it
     node_spec = _load_spec(arguments)  # first: an image boots without one, beside cloud-init
-    ahead.ask()
-    from nodeagent.agent import backups, daemon, farewell, pictures, rows, sharing, timeline
-    from nodeagent.agent.port_knocks import PortKnocks
-    from nodeagent.discovery import edge
+    prefetch.ask()
+    from nodeagent.agent import artifact_server, baseline_timer, main_loop, timeline
+    from nodeagent.features.backups import timer
+    from nodeagent.features.drain import on_shutdown
+    from nodeagent.features.overlay_fdb import timer as rows
+    from nodeagent.features.ports.knocking import PortKnocks
+    from nodeagent.features.services import external_dns
     from nodeagent.machine.adapters import steps_socket
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.machine.adapters.notices import Notices
-    from nodeagent.steps.kv_keys import Keys
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.termination_notices import Notices
+    from nodeagent.steps.records.kv_keys import Keys
 
     loop = make_loop(arguments)
     loop.diagnose = cause_of_trouble
@@ -151,19 +154,19 @@ def run(arguments: argparse.Namespace) -> int:
         keys = Keys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)
-        loop.pictures = pictures.Pictures(host)
-        loop.backups = backups.Backups(host)
-        files_for_others = sharing.Sharing(host.files, file_server)
+        loop.pictures = baseline_timer.Pictures(host)
+        loop.backups = timer.Backups(host)
+        files_for_others = artifact_server.Sharing(host.files, file_server)
         port_knocks = PortKnocks(host)
         port_knocks.follow(node_spec)  # the first round needs the servers already
         registrar, publisher = _discovery(host.clock.wake)
-        going_down = farewell.Farewell(this_machine(), Notices().ask)
+        going_down = on_shutdown.Farewell(this_machine(), Notices().ask)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
         def run_beside() -> None:
             for run_one in (registrar.run, publisher.run, going_down.run):
                 threading.Thread(target=run_one, args=(never,), daemon=True).start()
-            daemon.watch(host, node_spec, never, registrar.look_again)
+            main_loop.watch(host, node_spec, never, registrar.look_again)
             host.clock.wake()  # nobody has watched until now
 
         loop.followers = (
@@ -173,7 +176,7 @@ def run(arguments: argparse.Namespace) -> int:
             publisher.follow,
             going_down.follow,
             rows.Rows(host).follow,
-            edge.Edge(host.files, partial(_dns_relay, host.files)).follow,
+            external_dns.Edge(host.files, partial(_dns_relay, host.files)).follow,
         )
         with contextlib.suppress(HostError):  # its disk is full: the commands look for themselves
             steps_socket.serve(paths.STEPS_SOCKET, look_at_steps)

@@ -1,7 +1,7 @@
 """The verb `secrets` and its own: `new`, `rotate` and `forget`.
 
 `new` works anywhere and writes a file. The other two change the running cluster whose server they
-run on, through `operations/rotate.py`.
+run on, through `operations/rotate_keys.py`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.operations import rotate
+    from nodeagent.operations import rotate_keys
 
 
 def add_to(verbs: Any) -> None:
@@ -121,14 +121,14 @@ def run_forget(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def _rotation(verb: str, without: list[str] | None = None) -> rotate.Rotation:
+def _rotation(verb: str, without: list[str] | None = None) -> rotate_keys.Rotation:
     """The rotation of this server's cluster, which does not wait for the nodes `without`.
 
     Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
     """
     need_root(verb)
-    from nodeagent.machine.adapters.node import this_machine
-    from nodeagent.operations import rotate
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.operations import rotate_keys as rotate
     from nodeagent.spec import spec
 
     node = spec.load(paths.SPEC, spec.Spec)

@@ -156,11 +156,11 @@ def _this_node() -> _Subject:
 
 def _cluster() -> _Subject:
     from nodeagent.machine.adapters.probes import LocalProbes
-    from nodeagent.operations import fleet
+    from nodeagent.operations import cluster_status
 
     return _Subject(
-        read=partial(fleet.read, LocalProbes()),
-        text=fleet.text,
+        read=partial(cluster_status.read, LocalProbes()),
+        text=cluster_status.text,
         sentence=lambda cluster_status: str(cluster_status["sentence"]),
         states=lambda cluster_status: [node["state"] for node in cluster_status["nodes"]],
         poll_s=CLUSTER_POLL_S,

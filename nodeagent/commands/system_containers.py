@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine import json_text
 
@@ -59,9 +59,9 @@ def run_compose(_arguments: argparse.Namespace) -> int:
 
 def _own_consul() -> Consul:
     """Return the spec's part on Consul, with what runs it here."""
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.spec import spec
-    from nodeagent.steps import consul_runtime
+    from nodeagent.steps.consul import consul_runtime
 
     loaded_spec = spec.load(paths.SPEC, spec.Spec)
     return consul_runtime.choose(loaded_spec, this_machine()).consul
@@ -74,8 +74,8 @@ def run_consul(arguments: argparse.Namespace) -> int:
     """
     need_root("consul")
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.machine.engine_program import CONSUL_TOKEN
-    from nodeagent.steps.consul_config import CONTAINER
+    from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+    from nodeagent.steps.consul.consul_config import CONTAINER
 
     command = [str(paths.CONSUL_BINARY)]
     if _own_consul().runtime == "container":

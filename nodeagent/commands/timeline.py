@@ -22,7 +22,7 @@ from nodeagent.errors import Exit, HostError, NotRootError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.agent.timeline import Boot
-    from nodeagent.steps.updates.records import Update
+    from nodeagent.steps.records.update_records import Update
 
 COLUMNS = 80  # at most
 
@@ -80,7 +80,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _updates_of_this_node() -> Sequence[Update]:
     """Return what this node has updated in its last turns, the last one last."""
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.steps.updates.records import Work
+    from nodeagent.steps.records.update_records import Work
 
     return Work.parse(LocalFiles().read(paths.UPDATES)).history
 
@@ -94,9 +94,9 @@ def _boots_of_cluster() -> list[Boot]:
     if os.geteuid() != 0:
         raise NotRootError("timeline --cluster needs root: sudo nodeagent timeline --cluster")
     from nodeagent.agent import timeline
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.spec import spec
-    from nodeagent.steps.identity import NODE_NAME
+    from nodeagent.steps.node.identity import NODE_NAME
 
     node_spec = spec.load(paths.SPEC, spec.Spec)
     if node_spec.is_secured and not node_spec.is_server:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
     need_root("update")
     from nodeagent.agent.status import columns
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.node import this_machine
+    from nodeagent.machine.adapters.local_host import this_machine
     from nodeagent.operations import update_list
 
     host = this_machine()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.backup import open_source
-from nodeagent.commands.node import need_root
+from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -56,9 +56,9 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
-    from nodeagent.commands import given_spec
-    from nodeagent.machine.adapters.web import WebFetcher
-    from nodeagent.operations import cluster_files, new_machines
+    from nodeagent.commands import spec_argument
+    from nodeagent.machine.adapters.http_download import WebFetcher
+    from nodeagent.operations.provision import cluster_files, new_machines
     from nodeagent.spec import spec
 
     secrets_file: Path | None = arguments.secrets_file
@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.restore is not None:
             raise UsageError("--restore is for a new cluster: name its cluster file, too")
         need_root("user-data")
-        from nodeagent.machine.adapters.node import this_machine
+        from nodeagent.machine.adapters.local_host import this_machine
 
         if arguments.role is None:
             raise UsageError("name the machine's role: --role server or --role worker")
@@ -76,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
-        cluster_file = given_spec.load(arguments.cluster, spec.Cluster, default_image="")
+        cluster_file = spec_argument.load(arguments.cluster, spec.Cluster, default_image="")
         cluster = new_machines.settled(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
         secrets_here = secrets_file or Path(cluster_files.SECRETS)
@@ -117,7 +117,7 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     cluster's earlier user-data counts first, here or beside its keys.
     """
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.operations import cluster_files
+    from nodeagent.operations.provision import cluster_files
     from nodeagent.spec.spec import NEW_IMAGE
 
     for node in cluster_files.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
@@ -137,9 +137,9 @@ def with_backup(
 
     Where the cluster file names no image of Consul, it gets the version that wrote the backup.
     """
-    from nodeagent.machine.adapters.web import at_hand
+    from nodeagent.machine.adapters.http_download import at_hand
     from nodeagent.spec.spec import Restore, with_consul_image
-    from nodeagent.steps import consul_versions
+    from nodeagent.steps.consul import consul_versions
 
     archive = location if "://" in location else cluster.restore.archive
     with at_hand(location) as path:
@@ -161,7 +161,7 @@ def write_files(cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.operations import cluster_files
+    from nodeagent.operations.provision import cluster_files
 
     files = LocalFiles()
     pki = LocalPki()
@@ -188,7 +188,7 @@ def write_one(
     `secrets_file` holds the servers' secrets, for workers' user-data too; None without security.
     `keys` count in its place.
     """
-    from nodeagent.operations import userdata
+    from nodeagent.operations.provision import cloud_config
 
     secrets_json = None
     if secrets_file is not None or keys is not None:
@@ -201,8 +201,8 @@ def write_one(
         server_secrets = keys or secrets.load(secrets_file or Path(), "server", LocalFiles(), pki)
         assert isinstance(server_secrets, secrets.ServerSecrets)
         now = SystemClock().now()
-        secrets_json = userdata.secrets_text(cluster, role, server_secrets, pki, now)
-    sys.stdout.write(userdata.render(cluster, role, secrets_json))
+        secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)
+    sys.stdout.write(cloud_config.render(cluster, role, secrets_json))
     if secrets_json is not None:
         warn_of_readers()
     return Exit.OK

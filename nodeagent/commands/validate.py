@@ -53,12 +53,12 @@ def add_to(verbs: Any) -> None:
 
 def run_validate(arguments: argparse.Namespace) -> int:
     """Return 0 when the spec is valid; raises SpecError, with every problem, when it is not."""
-    from nodeagent.commands import given_spec
+    from nodeagent.commands import spec_argument
     from nodeagent.machine.adapters import input_file
     from nodeagent.spec import spec
 
     kind = spec.Cluster if arguments.cluster else spec.Spec
-    loaded_spec = given_spec.load(arguments.file, kind)
+    loaded_spec = spec_argument.load(arguments.file, kind)
     file_name = input_file.name_of(arguments.file)
     if arguments.must_try_files:
         try_files(loaded_spec, file_name)
@@ -74,11 +74,11 @@ def try_files(cluster: Cluster, file_name: str) -> None:
 
     Raises SpecError where the spec has another digest, and HostError where a file cannot be had.
     """
-    from nodeagent.commands import given_spec
-    from nodeagent.machine.adapters.web import WebFetcher
+    from nodeagent.commands import spec_argument
+    from nodeagent.machine.adapters.http_download import WebFetcher
 
     problems = []
-    for file in given_spec.named_files(cluster):
+    for file in spec_argument.named_files(cluster):
         if file.location is None:
             continue
         digest = WebFetcher().digest(file.location)

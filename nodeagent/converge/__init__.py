@@ -8,5 +8,5 @@ Read in this order:
 - `pause`: how an operator stops all that for a while.
 
 The steps themselves are in `steps/`; the loop that runs one cycle after another is in
-`agent/daemon.py`.
+`agent/main_loop.py`.
 """

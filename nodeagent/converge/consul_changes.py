@@ -1,4 +1,4 @@
-"""The changes by which systemd gets to run the Consul of an image: see steps/consul_runtime.py."""
+"""The changes by which systemd gets to run the Consul of an image: see steps/consul/consul_runtime.py."""
 
 from __future__ import annotations
 

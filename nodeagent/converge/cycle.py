@@ -5,7 +5,7 @@ and asks again, until the step is done, waits, is blocked or fails. Steps that r
 held unless it is done; the others go on. The result is a `Cycle`, whose `sentence` is the line that
 `status` and the log show for the whole node.
 
-Nothing here waits or keeps state between cycles: `agent/daemon.py` decides when to run the next
+Nothing here waits or keeps state between cycles: `agent/main_loop.py` decides when to run the next
 one. `preview` answers for `plan` what a cycle would do, and `take_back` undoes the steps for
 `reset`.
 """

@@ -16,11 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodeagent import __version__
-from nodeagent.diagnose.advice import ENGINE_OPTIONS, spare_engine
 from nodeagent.diagnose.checks import CHECKS, SOURCES
-from nodeagent.diagnose.explain import needs_changes, with_changes
+from nodeagent.diagnose.correlate import needs_changes, with_changes
 from nodeagent.diagnose.facts import Context, collect
-from nodeagent.diagnose.facts.before import CHANGES
+from nodeagent.diagnose.facts.baseline_diff import CHANGES
 from nodeagent.diagnose.findings import (
     SCHEMA_VERSION,
     Check,
@@ -32,7 +31,8 @@ from nodeagent.diagnose.findings import (
     Verdict,
     matches,
 )
-from nodeagent.diagnose.judge import judge
+from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.safe_advice import ENGINE_OPTIONS, spare_engine
 from nodeagent.errors import Exit
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.redaction import Redactor

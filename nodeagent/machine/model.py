@@ -260,7 +260,7 @@ class RaftPeer:
     """One server with a vote among Consul's servers."""
 
     id: str  # its node id
-    name: str  # its address, as long as nobody has named it: see steps/voter_names.py
+    name: str  # its address, as long as nobody has named it: see steps/consul/voter_names.py
     address: str
 
 

@@ -1,7 +1,7 @@
 """The border between the program and all that is outside: a protocol for each outside system.
 
 Steps, operations and changes get a `Host` and reach the machine, the cluster and the network
-through nothing else. The adapters in `adapters/` fulfil the protocols, `adapters/node.py` puts them
+through nothing else. The adapters in `adapters/` fulfil the protocols, `adapters/local_host.py` puts them
 together, and `tests/unit/fakes.py` has a cluster in memory behind the same protocols, held to the
 real thing by `tests/contract`. What the methods return is plain data, defined in `model.py`.
 
@@ -35,9 +35,14 @@ from typing import Any, Protocol
 
 from nodeagent import paths
 from nodeagent.errors import Secret
-from nodeagent.machine.consul_agent import ConsulAgent
+from nodeagent.machine.consul_protocol import ConsulAgent
+from nodeagent.machine.docker_protocols import (
+    ClassicManager,
+    ContainerEngine,
+    EngineProgram,
+    SwarmEngine,
+)
 from nodeagent.machine.engine_images import EngineImages
-from nodeagent.machine.engines import ClassicManager, ContainerEngine, EngineProgram, SwarmEngine
 from nodeagent.machine.model import (
     Callback,
     Certificate,

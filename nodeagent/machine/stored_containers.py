@@ -9,9 +9,9 @@ from typing import TypedDict
 
 from nodeagent.machine import json_text
 from nodeagent.machine.consul_api import section
-from nodeagent.machine.containers import FILE
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
+from nodeagent.machine.published_containers import FILE
 
 MOST_CONTAINERS = 500
 #: The options of `docker update` that can stop a container, by their keys in hostconfig.json.

@@ -2,7 +2,7 @@
 
 Much of what nodeagent prints was written by others: other machines, containers, logs, bundles of
 facts. A terminal obeys control characters in it: it takes back lines, hides text, or types. So the
-standard streams pass everything through `readable` (adapters/streams.py), and no verb has to think
+standard streams pass everything through `readable` (adapters/standard_streams.py), and no verb has to think
 of it. The program marks its own sequences with `own`, and nobody else can.
 """
 

@@ -6,14 +6,14 @@ import time
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.diagnose.facts import Context, before
+from nodeagent.diagnose.baseline import change_report, peer_baseline
+from nodeagent.diagnose.baseline.change_report import Change
+from nodeagent.diagnose.baseline.describe_change import date
+from nodeagent.diagnose.facts import Context, baseline_diff
 from nodeagent.errors import UsageError
 from nodeagent.machine.model import short_name
 from nodeagent.machine.protocols import Host
-from nodeagent.picture import changes, siblings
-from nodeagent.picture.changes import Change
-from nodeagent.picture.words import date
-from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import Keys
 
 TIME_COLUMNS = 16
 
@@ -38,8 +38,8 @@ class NodeChanges(TypedDict):
 
 def of_this_node(context: Context, since: float | None) -> NodeChanges:
     """Return what differs from when it was last well, from a sibling, or from a time."""
-    album = context.once(before.kept_album)
-    well = context.once(before.well)
+    album = context.once(baseline_diff.kept_album)
+    well = context.once(baseline_diff.well)
     node = short_name(context.probes.hostname())
     found = NodeChanges(
         node=node, compared_with="well", sibling="", since=well.at, changes=[], left_out=0
@@ -47,16 +47,16 @@ def of_this_node(context: Context, since: float | None) -> NodeChanges:
     listed: list[Change] = []
     if well.sibling and (context.comparison.sibling or not since):
         found.update({"compared_with": "sibling", "sibling": well.sibling})
-        listed = before.CHANGES.read(context)["since"]
+        listed = baseline_diff.CHANGES.read(context)["since"]
     elif album.latest:
-        now = context.once(before.picture_now)
+        now = context.once(baseline_diff.picture_now)
         if since or not well.at:
             found.update({"compared_with": "time", "since": max(since or 0, album.first_at)})
         if found["compared_with"] == "well":
-            listed = changes.since(album, well.at, now)
+            listed = change_report.since(album, well.at, now)
         else:
-            listed = [each for each in changes.kept(album) if each["at"] >= found["since"]]
-            listed += changes.since(album, album.next_time(0), now)
+            listed = [each for each in change_report.kept(album) if each["at"] >= found["since"]]
+            listed += change_report.since(album, album.next_time(0), now)
     found["changes"] = [{"at": each["at"], "sentence": each["sentence"]} for each in listed]
     return found
 
@@ -72,7 +72,7 @@ def of_cluster(context: Context, host: Host, since: float | None) -> list[NodeCh
         node = key.split("/")[-2]  # a node can write below its own name alone
         if key != keys.changes(node):
             continue
-        count, last = siblings.parse_changes(entry.value)
+        count, last = peer_baseline.parse_changes(entry.value)
         rows = [Row(at=at, sentence=sentence) for at, sentence in last if at >= (since or 0)]
         left_out = max(count - len(last), 0) if len(rows) == len(last) else 0
         nodes.append(

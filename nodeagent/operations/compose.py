@@ -16,7 +16,7 @@ from nodeagent import paths
 from nodeagent.diagnose.facts.engine import TOKEN
 from nodeagent.errors import HostError
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 
 TIMEOUT_S = 5.0  # for each of the Engine's answers
 HEAD_OF_UNIT = f"""\

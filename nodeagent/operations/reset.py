@@ -14,7 +14,8 @@ from importlib import resources
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.agent.before_daemons import BESIDE
+from nodeagent.agent.cloned_disk import BESIDE
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import (
     Change,
     DisableUnit,
@@ -28,12 +29,13 @@ from nodeagent.converge.cluster_changes import LeaveSwarm
 from nodeagent.converge.cycle import Apply, Cycle, Progress, make, take_back
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine.protocols import Host
-from nodeagent.operations import departure_state, host_firewall
+from nodeagent.operations.leave import departure_state
+from nodeagent.operations.provision import host_firewall
 from nodeagent.spec import metadata, secrets, spec
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import consul_config, mode
 from nodeagent.steps.classic import membership
-from nodeagent.steps.story import STEPS
+from nodeagent.steps.consul import consul_config
+from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from nodeagent.agent.status import MARKS, SCHEMA_VERSION, paragraph, wrapped
 from nodeagent.errors import HostError
 from nodeagent.machine.consul_api import section
 from nodeagent.machine.model import OWN_SERVICES, JsonObject
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.terminal_text import one_line_each
 
 HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"

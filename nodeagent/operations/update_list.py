@@ -7,12 +7,12 @@ from functools import partial
 
 from nodeagent import paths
 from nodeagent.agent.status import SCHEMA_VERSION, paragraph
+from nodeagent.features.updates import rolling_update
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import members
-from nodeagent.steps.updates import turns
-from nodeagent.steps.updates.records import Work
+from nodeagent.steps.records.update_records import Work
+from nodeagent.steps.swarm import manage_members
 
 NOW = "sudo nodeagent update --now"
 
@@ -28,8 +28,8 @@ def read(spec: Spec, host: Host) -> JsonObject:
     sentence = f"the servers say when it is this node's turn; to have it now: {NOW}"
     turn = None
     if spec.is_server:
-        state = turns.look(spec, host, members.observe_servers(host))
-        for node in sorted({own_name, *state.reports}, key=partial(turns.order, state)):
+        state = rolling_update.look(spec, host, manage_members.observe_servers(host))
+        for node in sorted({own_name, *state.reports}, key=partial(rolling_update.order, state)):
             is_own = node == own_name
             due.pop(node, None)  # so that the nodes stand in the order of their turns
             due[node] = work.due if is_own else state.reports[node].due
@@ -64,7 +64,7 @@ def text(listed: JsonObject, columns: int) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _next(spec: Spec, state: turns.TurnsState) -> str:
+def _next(spec: Spec, state: rolling_update.TurnsState) -> str:
     """Return what happens next, in one sentence."""
     turn = state.turn
     if turn.trouble:

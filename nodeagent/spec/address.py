@@ -20,8 +20,8 @@ from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.kinds import PUBLIC
 from nodeagent.spec.spec import Spec
+from nodeagent.spec.value_types import PUBLIC
 
 Interfaces = Sequence[Interface]  # one for each address: an interface may be there twice
 

@@ -23,9 +23,9 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.machine import json_text
-from nodeagent.machine.engine_program import version_of
+from nodeagent.machine.dockerd_flags import version_of
 from nodeagent.machine.model import Word
-from nodeagent.spec.engine_keys import KEY_OF_FLAG
+from nodeagent.spec.daemon_json_schema import KEY_OF_FLAG
 from nodeagent.spec.spec import Engine, Log
 
 Options = dict[str, Any]  # by their keys in daemon.json

@@ -17,8 +17,8 @@ from nodeagent.machine import json_text
 from nodeagent.machine.model import Droplet
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import kept_address
-from nodeagent.spec.kinds import PRIVATE, REGION
 from nodeagent.spec.spec import Spec
+from nodeagent.spec.value_types import PRIVATE, REGION
 
 
 def settle(spec: Spec, host: Host) -> Spec:

@@ -17,7 +17,7 @@ from typing import Any
 import yaml
 
 from nodeagent.errors import Problem
-from nodeagent.spec import document, engine_keys, kinds, yaml_nodes
+from nodeagent.spec import daemon_json_schema, document, value_types, yaml_nodes
 
 KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc
 
@@ -50,7 +50,7 @@ class Reader:
         """Complain about a text that has something else than keys, or nothing at all."""
         content = "is empty"
         if tree is not None:
-            content = f"holds {kinds.shown(_value(tree))}"
+            content = f"holds {value_types.shown(_value(tree))}"
         hint = ""
         if isinstance(tree, yaml.ScalarNode):
             hint = document.typing_slip(tree.value)
@@ -104,20 +104,20 @@ class Reader:
     def _field(self, field: KeyField, node: yaml.Node, path: str) -> Any:
         """Return the value of one key, in its normal form; None after a complaint."""
         kind = field.metadata["kind"]
-        if not isinstance(kind, kinds.Kind):
+        if not isinstance(kind, value_types.Kind):
             if isinstance(node, yaml.MappingNode):
                 return self._mapping(kind, node, f"{path}.")
-            kind = kinds.SECTION
+            kind = value_types.SECTION
 
-        value = self._engine_options(node, path) if kind is kinds.OPTIONS else _value(node)
-        may_be_empty = kind is kinds.SECTION or field.default is None
+        value = self._engine_options(node, path) if kind is value_types.OPTIONS else _value(node)
+        may_be_empty = kind is value_types.SECTION or field.default is None
         if value is None and may_be_empty:
             return field.default  # `consul:` with everything below it commented out
 
         hint = kind.fault(value)
         if hint is not None:
             hint = _slip_in(value, kind) or hint
-            message = f"found {kinds.shown(value)}; allowed: {kind.expected}"
+            message = f"found {value_types.shown(value)}; allowed: {kind.expected}"
             self.complain(path, message, hint)
             return None
         normal_value = kind.normal(value)
@@ -131,14 +131,14 @@ class Reader:
         for key in yaml_nodes.repeated_keys(node):
             hint = f"first on line {key.first_line}; keep one"
             self.complain(f"{path}.{key.name}", "given twice", hint, key.line)
-        return engine_keys.as_meant(_value(node))
+        return daemon_json_schema.as_meant(_value(node))
 
 
-def _slip_in(value: Any, kind: kinds.Kind) -> str:
+def _slip_in(value: Any, kind: value_types.Kind) -> str:
     """Return which slip of the keyboard may have made a value wrong; "" if none is found."""
     if not isinstance(value, str):
         return ""
-    if kind is kinds.SECTION:
+    if kind is value_types.SECTION:
         return document.typing_slip(value)
     return document.look_alike(value)
 
@@ -147,7 +147,7 @@ def _name(key: Any) -> str:
     """Return a key as the operator would recognise it, on one line."""
     if isinstance(key, str) and re.fullmatch(r"[\w.-]{1,60}", key):
         return key
-    return kinds.shown(key)
+    return value_types.shown(key)
 
 
 def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:
@@ -158,7 +158,7 @@ def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:
     if slip:
         return slip
     known_keys = ", ".join(known)
-    return kinds.meant(name, known) or f"known: {known_keys}"
+    return value_types.meant(name, known) or f"known: {known_keys}"
 
 
 def _value(node: yaml.Node) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from nodeagent.spec import kinds
+from nodeagent.spec import value_types
 from nodeagent.spec.reader import KeyField
 from nodeagent.spec.spec import Spec, plain
 
@@ -44,7 +44,7 @@ def _schema_of_key(field: KeyField) -> dict[str, Any]:
     """Return the schema of one key's value."""
     kind = field.metadata["kind"]
     schema: dict[str, Any] = {"description": field.metadata["doc"]}
-    if not isinstance(kind, kinds.Kind):
+    if not isinstance(kind, value_types.Kind):
         return {**schema, **_schema_of(kind), "type": ["object", "null"]}
     if field.default is None:
         return {**schema, "anyOf": [kind.schema, {"type": "null"}]}

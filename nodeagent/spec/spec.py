@@ -25,14 +25,14 @@ import yaml
 from nodeagent.errors import SpecError
 from nodeagent.machine.adapters import input_file
 from nodeagent.machine.consul_api import majority
-from nodeagent.spec import document, kinds
+from nodeagent.spec import document, value_types
 from nodeagent.spec.reader import Reader
 
 Role = Literal["server", "worker"]
 T = TypeVar("T")
 
 
-def _key(kind: kinds.Kind | type, doc: str, default: Any = dataclasses.MISSING) -> Any:
+def _key(kind: value_types.Kind | type, doc: str, default: Any = dataclasses.MISSING) -> Any:
     """Return a field for one key of the spec.
 
     `kind` is a dataclass if the key has a section of keys below it. `doc` says what the key is for.
@@ -69,40 +69,42 @@ NEW_IMAGE = "hashicorp/consul:2.1"
 class Consul:
     """Where Consul comes from and how it runs."""
 
-    # `unit` stands in no file: steps/consul_runtime.py puts it in place of `container` on a node
+    # `unit` stands in no file: steps/consul/consul_runtime.py puts it in place of `container` on a node
     # where systemd runs the image's program.
     runtime: Literal["container", "binary", "unit"] = _key(
-        kinds.one_of("container", "binary"),
+        value_types.one_of("container", "binary"),
         "container: it comes from `image`, and runs in a container only beside a classic Swarm; "
         "binary: it is the program in `archive`",
         "container",
     )
     image: str = _key(
-        kinds.IMAGE,
+        value_types.IMAGE,
         f"the image with Consul; a new cluster without it gets {NEW_IMAGE}",
         FIRST_IMAGE,
     )
     archive: str | None = _key(
-        kinds.LOCATION,
+        value_types.LOCATION,
         "instead of the registry: a `docker save` file with the image; for runtime binary, the "
         "program or the .zip that holds it",
         None,
     )
     sha256: str | None = _key(
-        kinds.SHA256,
+        value_types.SHA256,
         "the archive's digest; without `archive`, it comes from a server that has it, or else "
         "from the registry",
         None,
     )
     port_offset: int | None = _key(
-        kinds.integer(1000, 9999),
+        value_types.integer(1000, 9999),
         "added to all of Consul's ports, where another Consul has the usual ones; the same on all "
         "nodes, from their installation on; with a Consul before 1.14, the image's tag or the "
         "archive's name must tell the version, as consul_1.8.7 does",
         None,
     )
     certificate_lifetime: str = _key(
-        kinds.DURATION, "how long a server's certificate is valid; renewed at half of it", "30d"
+        value_types.DURATION,
+        "how long a server's certificate is valid; renewed at half of it",
+        "30d",
     )
 
     @property
@@ -115,16 +117,16 @@ class Swarm:
     """Which kind of Swarm, and where the containers of a classic one come from."""
 
     mode: Literal["auto", "classic", "native"] = _key(
-        kinds.Kind("auto, classic or native", {"enum": ["auto", "classic", "native"]}),
+        value_types.Kind("auto, classic or native", {"enum": ["auto", "classic", "native"]}),
         "the Engine's own Swarm, or classic Swarm in containers; auto: classic on an Engine of "
         "20.10 that can keep its networks in Consul, else native",
         "auto",
     )
-    image: str = _key(kinds.IMAGE, "classic Swarm's image", "swarm:1.2.9")
+    image: str = _key(value_types.IMAGE, "classic Swarm's image", "swarm:1.2.9")
     archive: str | None = _key(
-        kinds.LOCATION, "instead of the registry: a `docker save` file with that image", None
+        value_types.LOCATION, "instead of the registry: a `docker save` file with that image", None
     )
-    sha256: str | None = _key(kinds.SHA256, "the archive's digest", None)
+    sha256: str | None = _key(value_types.SHA256, "the archive's digest", None)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,10 +134,10 @@ class Log:
     """The log driver of containers that name none themselves."""
 
     driver: Literal["json-file", "local"] = _key(
-        kinds.one_of("json-file", "local"), "the Engine's log-driver", "json-file"
+        value_types.one_of("json-file", "local"), "the Engine's log-driver", "json-file"
     )
-    max_size: str = _key(kinds.SIZE, "size at which a log file is rotated", "10m")
-    max_file: int = _key(kinds.integer(2, 1000), "how many rotated files are kept", 10)
+    max_size: str = _key(value_types.SIZE, "size at which a log file is rotated", "10m")
+    max_file: int = _key(value_types.integer(2, 1000), "how many rotated files are kept", 10)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,8 +151,8 @@ class Engine:
         None,
     )
     options: Mapping[str, Any] | None = _key(
-        kinds.OPTIONS,
-        f"further keys of daemon.json; these are refused: {', '.join(kinds.NO_OPTIONS)}",
+        value_types.OPTIONS,
+        f"further keys of daemon.json; these are refused: {', '.join(value_types.NO_OPTIONS)}",
         None,
     )
 
@@ -160,12 +162,12 @@ class Kernel:
     """Settings of the kernel."""
 
     memory_accounting: bool = _key(
-        kinds.BOOLEAN,
+        value_types.BOOLEAN,
         "have it account for containers' memory and swap; false: leave that alone",
         True,
     )
     reboot: Literal["once", "never"] = _key(
-        kinds.one_of("once", "never"),
+        value_types.one_of("once", "never"),
         "whether this machine may be rebooted, once, if the kernel needs it",
         "once",
     )
@@ -176,7 +178,7 @@ class Dns:
     """Who outside the cluster can look up its names."""
 
     clients: tuple[str, ...] = _key(
-        kinds.NETWORKS,
+        value_types.NETWORKS,
         "networks whose machines this node answers, at port 8600 of its cluster address, for names "
         "in Consul's domain",
         (),
@@ -188,16 +190,16 @@ class Ports:
     """Who reaches the ports that containers publish, and the cluster's own."""
 
     public: tuple[str, ...] | None = _key(
-        kinds.PORTS,
+        value_types.PORTS,
         "those that everybody reaches; all others answer only the cluster's machines and "
         "`networks`; left out, everybody reaches all",
         None,
     )
     networks: tuple[str, ...] = _key(
-        kinds.ANY_NETWORKS, "further networks whose machines reach all of them", ()
+        value_types.ANY_NETWORKS, "further networks whose machines reach all of them", ()
     )
     cluster: Literal["open", "closed"] | None = _key(
-        kinds.one_of("open", "closed"),
+        value_types.one_of("open", "closed"),
         "the ports of Consul, the Swarm and the agent; closed: they answer only the cluster's "
         "nodes; left out, they are open, but `bootstrap` closes them on public addresses",
         None,
@@ -213,7 +215,7 @@ class Diagnose:
     """What `nodeagent diagnose` is to say on this node."""
 
     mute: tuple[str, ...] = _key(
-        kinds.MUTE, "checks to ignore, by id or pattern: their findings are only counted", ()
+        value_types.MUTE, "checks to ignore, by id or pattern: their findings are only counted", ()
     )
 
 
@@ -222,10 +224,12 @@ class Reaper:
     """When a machine that is gone for good is taken out of the cluster."""
 
     after: str = _key(
-        kinds.GRACE, "how long it must have been gone without interruption; never: it stays", "24h"
+        value_types.GRACE,
+        "how long it must have been gone without interruption; never: it stays",
+        "24h",
     )
     evidence: str | None = _key(
-        kinds.PROGRAM,
+        value_types.PROGRAM,
         "a program on the servers that is run with the node's name, and exits 0 when the provider "
         "says that the machine is gone; without it, the provider is not asked",
         None,
@@ -242,7 +246,7 @@ class Disk:
     """The disk on which the Engine keeps its images."""
 
     keep_free: str = _key(
-        kinds.SHARE,
+        value_types.SHARE,
         "images that services have used and need no more are removed when less than this is free; "
         "never: they stay",
         "20%",
@@ -259,26 +263,28 @@ class Updates:
     """What the cluster updates by itself, one node at a time; nothing without a window."""
 
     window: str | None = _key(
-        kinds.WINDOW,
+        value_types.WINDOW,
         "when the update of a node may begin; never: only when somebody asks for it by "
         "`nodeagent update --now`",
         None,
     )
     packages: tuple[str, ...] = _key(
-        kinds.UPDATES,
+        value_types.UPDATES,
         "which updates: security (those that the distribution calls so), engine (the Engine's and "
         "containerd's packages), consul (its image, pulled again), nodeagent (the newest release "
         "on any server)",
         ("security",),
     )
     engine: int | None = _key(
-        kinds.integer(20, 999),
+        value_types.integer(20, 999),
         "the Engine's major version that updates go to, such as 29; without it, the one that is "
         "installed",
         None,
     )
     reboot: Literal["needed", "never"] = _key(
-        kinds.one_of("needed", "never"), "whether a machine is rebooted that needs it", "needed"
+        value_types.one_of("needed", "never"),
+        "whether a machine is rebooted that needs it",
+        "needed",
     )
 
 
@@ -286,16 +292,18 @@ class Updates:
 class Backups:
     """The backups that the servers take of the cluster."""
 
-    every: str = _key(kinds.PERIOD, "how often one is taken; never: only when somebody asks", "1h")
-    size: str = _key(kinds.SIZE, "how much of a node's disk they may take together", "1g")
+    every: str = _key(
+        value_types.PERIOD, "how often one is taken; never: only when somebody asks", "1h"
+    )
+    size: str = _key(value_types.SIZE, "how much of a node's disk they may take together", "1g")
     before: str | None = _key(
-        kinds.COMMAND,
+        value_types.COMMAND,
         "a shell command that runs on the server before each one, in an empty directory; the files "
         "that it leaves there are in the backup",
         None,
     )
     send: str | None = _key(
-        kinds.COMMAND,
+        value_types.COMMAND,
         "a shell command that takes each one away from the cluster; its path is $1",
         None,
     )
@@ -314,9 +322,9 @@ class Backups:
 class Restore:
     """The backup from which new servers bring the cluster back; servers that run ignore it."""
 
-    archive: str | None = _key(kinds.LOCATION, "the backup's file", None)
+    archive: str | None = _key(value_types.LOCATION, "the backup's file", None)
     sha256: str | None = _key(
-        kinds.SHA256,
+        value_types.SHA256,
         "its digest, which user-data adds; without `archive`, it comes from a server that has it",
         None,
     )
@@ -326,33 +334,35 @@ class Restore:
 class Agent:
     """Where a new machine gets nodeagent from; none of these: it is baked into the image."""
 
-    url: str | None = _key(kinds.LOCATION, "the self-contained file of a release", None)
+    url: str | None = _key(value_types.LOCATION, "the self-contained file of a release", None)
     sha256: str | None = _key(
-        kinds.SHA256,
+        value_types.SHA256,
         "that file's digest; without it, user-data gets it from the file; without `url`, the "
         "servers that `join` names are asked for the file",
         None,
     )
-    package: str | None = _key(kinds.REQUIREMENT, "a requirement for a package index", None)
-    index: str | None = _key(kinds.LOCATION, "a package index other than pip's own", None)
+    package: str | None = _key(value_types.REQUIREMENT, "a requirement for a package index", None)
+    index: str | None = _key(value_types.LOCATION, "a package index other than pip's own", None)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
     """What all nodes of a cluster share: a cluster file."""
 
-    cluster: str = _key(kinds.NAME, "the cluster's name")
-    servers: int = _key(kinds.integer(1, 9), "how many servers there are; a majority is the quorum")
-    address: str = _key(kinds.ADDRESS, "this node's cluster address")
+    cluster: str = _key(value_types.NAME, "the cluster's name")
+    servers: int = _key(
+        value_types.integer(1, 9), "how many servers there are; a majority is the quorum"
+    )
+    address: str = _key(value_types.ADDRESS, "this node's cluster address")
     join: tuple[str, ...] = _key(
-        kinds.JOIN,
+        value_types.JOIN,
         "where the servers are: addresses, DNS names (SRV or A), or Consul cloud auto-join strings",
         (),
     )
-    domain: str = _key(kinds.DOMAIN, "Consul's DNS domain", "consul")
-    datacenter: str = _key(kinds.DATACENTER, "Consul's datacenter", "dc1")
+    domain: str = _key(value_types.DOMAIN, "Consul's DNS domain", "consul")
+    datacenter: str = _key(value_types.DATACENTER, "Consul's datacenter", "dc1")
     security: Literal["off"] | None = _key(
-        kinds.OFF,
+        value_types.OFF,
         "left out, Consul is encrypted and authenticated with the keys of secrets.json; off: it "
         "is neither",
         None,
@@ -362,27 +372,31 @@ class Cluster:
     engine: Engine = _key(Engine, "options of your Docker Engine", Engine())
     kernel: Kernel = _key(Kernel, "settings of the kernel", Kernel())
     services: Literal["off"] | None = _key(
-        kinds.OFF,
+        value_types.OFF,
         "left out, containers that publish a port are services in Consul; off: they are not",
         None,
     )
     dns: Dns = _key(Dns, "who outside the cluster can look up its names", Dns())
     ports: Ports = _key(Ports, "who reaches published ports, and the cluster's own", Ports())
     machine: Literal["permanent", "disposable"] = _key(
-        kinds.one_of("permanent", "disposable"),
+        value_types.one_of("permanent", "disposable"),
         "what a worker is; permanent: it comes back; disposable: one of a group that comes and "
         "goes, whose place is given up when it is gone. Servers are permanent",
         "permanent",
     )
-    labels: Mapping[str, str] | None = _key(kinds.LABELS, "this node's labels in the Swarm", None)
+    labels: Mapping[str, str] | None = _key(
+        value_types.LABELS, "this node's labels in the Swarm", None
+    )
     worker_labels: tuple[str, ...] = _key(
-        kinds.ALLOWED_LABELS,
+        value_types.ALLOWED_LABELS,
         "on servers: the labels that workers may give themselves; a cluster file without it "
         "means its `labels`",
         (),
     )
     balance: bool = _key(
-        kinds.BOOLEAN, "on servers: spread the tasks of services again over nodes that came", False
+        value_types.BOOLEAN,
+        "on servers: spread the tasks of services again over nodes that came",
+        False,
     )
     disk: Disk = _key(Disk, "room on the Engine's disk", Disk())
     diagnose: Diagnose = _key(Diagnose, "what nodeagent diagnose says", Diagnose())
@@ -413,7 +427,7 @@ class Spec(Cluster):
     """What one node is to be (`node.yaml`): the cluster's part, and the node's role."""
 
     role: Role = _key(
-        kinds.one_of("server", "worker"), "what this node is; a cluster file has none"
+        value_types.one_of("server", "worker"), "what this node is; a cluster file has none"
     )
 
     @property
@@ -475,7 +489,7 @@ def _with_worker_labels(cluster: Cluster) -> Cluster:
     """Return a cluster whose servers let workers have the labels that its file gives to all."""
     allowed = []
     for name, value in (cluster.labels or {}).items():
-        allowed.append(name if value == kinds.REGION else f"{name}={value}")
+        allowed.append(name if value == value_types.REGION else f"{name}={value}")
     return dataclasses.replace(cluster, worker_labels=tuple(allowed))
 
 
@@ -551,7 +565,7 @@ def server_names(join: tuple[str, ...]) -> tuple[str, ...]:
 
     The others are Consul's cloud auto-join strings, which only Consul can resolve.
     """
-    return tuple(entry for entry in join if not entry.startswith(kinds.AUTO_JOIN))
+    return tuple(entry for entry in join if not entry.startswith(value_types.AUTO_JOIN))
 
 
 def dump(spec: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What makes a machine a node, step by step; `story.py` has the order.
+"""What makes a machine a node, step by step; `agent/step_order.py` has the order.
 
 Nothing is imported here: the verbs that run before the agent need a few steps, not all.
 """

@@ -23,7 +23,7 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import Secret
 from nodeagent.machine.adapters.consul import LocalConsul
 from nodeagent.spec.secrets import NodeTokens
-from nodeagent.steps import consul_config, consul_versions, secrets
+from nodeagent.steps.consul import consul_config, consul_versions, secret_files
 from tests.lab import images
 from tests.lab.host import Waiting, run, wait_until
 from tests.unit.fakes import NOW, Machine, World, make_spec, worker_secrets
@@ -107,7 +107,7 @@ def give_token(machine: Machine, own: Secret) -> None:
 
 def write_keys(machine: Machine) -> None:
     """Have the program write the files with which Consul is to start."""
-    step = replace(secrets.STEP, requires=())
+    step = replace(secret_files.STEP, requires=())
     cycle = run_cycle(machine.spec, machine.host, (step,), lambda _: None)
     assert cycle.is_ready, cycle.sentence
 

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from nodeagent.errors import HostError
+from nodeagent.features.updates.step import GUARDS
 from nodeagent.machine.adapters.apt import Apt
 from nodeagent.machine.adapters.clock import SystemClock
-from nodeagent.machine.updater import Upgrade
+from nodeagent.machine.package_manager import Upgrade
 from nodeagent.paths import NEEDRESTART
-from nodeagent.steps.updates.step import GUARDS
 from tests import programs
 from tests.lab.host import run
 

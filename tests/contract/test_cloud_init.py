@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from nodeagent.steps.identity import NO_INSTANCE
+from nodeagent.steps.node.identity import NO_INSTANCE
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS

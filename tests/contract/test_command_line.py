@@ -133,9 +133,7 @@ def test_status_imports_a_quarter_of_the_program() -> None:
     own_modules = command("-c", script).stdout.splitlines()[-1]
     for name in ("spec", "machine.protocols", "machine.model", "converge", "steps"):
         assert f"'nodeagent.{name}'" not in own_modules
-    script = (
-        f"import sys; import nodeagent.machine.adapters.node, nodeagent.steps.story; print({OURS})"
-    )
+    script = f"import sys; import nodeagent.machine.adapters.local_host, nodeagent.agent.step_order; print({OURS})"
     everything = command("-c", script).stdout.splitlines()[-1]
     assert "'nodeagent.steps'" in everything
     assert 4 * own_modules.count("nodeagent") < everything.count("nodeagent")
@@ -176,7 +174,7 @@ def after_run(spec: Path, expression: str) -> str:
     return command("-c", script).stdout.splitlines()[-1]
 
 
-HAS_STEPS = "'nodeagent.steps.story' in sys.modules"
+HAS_STEPS = "'nodeagent.agent.step_order' in sys.modules"
 
 
 HAS_KEYS = "ahead.WITH_KEYS.running is not None"
@@ -199,7 +197,7 @@ def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
 
 @pytest.mark.parametrize("module", ["operations.install", "agent.before_daemons"])
 def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
-    script = f"import sys, nodeagent.{module}; print('nodeagent.steps.swarm' in sys.modules)"
+    script = f"import sys, nodeagent.{module}; print('nodeagent.steps.swarm.step' in sys.modules)"
     assert command("-c", script).stdout == "False\n"
 
 

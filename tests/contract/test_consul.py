@@ -26,16 +26,15 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.discovery.published import NEVER, PublishedService, offer_of
 from nodeagent.errors import Denied, HostError, NoAnswer, Secret
+from nodeagent.features.services.container_services import NEVER, PublishedService, offer_of
 from nodeagent.machine.adapters import consul as adapter
 from nodeagent.machine.adapters.consul import TIMEOUT_S, LocalConsul
 from nodeagent.machine.adapters.consul_services import DEFINITION, service_of
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.adapters.probes import LocalProbes
 from nodeagent.machine.adapters.resolver import DnsResolver
-from nodeagent.machine.consul_agent import ConsulAgent
-from nodeagent.machine.containers import Published, RunningContainer
+from nodeagent.machine.consul_protocol import ConsulAgent
 from nodeagent.machine.model import (
     CONTAINER_DIGEST,
     CONTAINER_ID_PREFIX,
@@ -48,14 +47,16 @@ from nodeagent.machine.model import (
     Service,
     Token,
 )
-from nodeagent.machine.probes import Answer
+from nodeagent.machine.probe_protocol import Answer
 from nodeagent.machine.protocols import Resolver
-from nodeagent.operations import fleet, service_list
+from nodeagent.machine.published_containers import Published, RunningContainer
+from nodeagent.operations import cluster_status, service_list
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import node_token
-from nodeagent.steps import access, kv_keys, voter_names
 from nodeagent.steps.classic import membership
-from nodeagent.steps.secrets import certificate_names
+from nodeagent.steps.consul import acl, voter_names
+from nodeagent.steps.consul.secret_files import certificate_names
+from nodeagent.steps.records import kv_keys
 from tests.contract.surroundings import (
     IS_NEW,
     ConsulNode,
@@ -89,7 +90,7 @@ OTHER = "worker3"  # the other node's name
 # A worker's own token, but with every right: what one with few may do is asked of another one.
 OWN = Secret(str(uuid.uuid4()))
 SHOWN = node_token(OWN, OTHER)  # what comes of it under this name
-EVERYBODY, ENROLMENT, CONTAINERS = access.policies(SPEC)
+EVERYBODY, ENROLMENT, CONTAINERS = acl.policies(SPEC)
 
 
 @dataclass
@@ -114,12 +115,12 @@ class Rig:
 
 def prepare(agent: ConsulAgent) -> None:
     """Make what the servers' program makes first: what everybody may see, and the tokens."""
-    for policy in access.policies(SPEC):
+    for policy in acl.policies(SPEC):
         agent.put_policy(policy)
-    for token in access.shared_tokens(SPEC, server_secrets(), PKI):
+    for token in acl.shared_tokens(SPEC, server_secrets(), PKI):
         agent.put_token(token)
-    agent.put_token(Token(str(uuid.uuid4()), (access.MANAGEMENT,), "the other node", SHOWN))
-    agent.put_token(Token(access.ANONYMOUS, (EVERYBODY.name,), "Anonymous Token"))
+    agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT,), "the other node", SHOWN))
+    agent.put_token(Token(acl.ANONYMOUS, (EVERYBODY.name,), "Anonymous Token"))
 
 
 def fake_rig() -> Rig:
@@ -283,7 +284,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     server, worker = real_rig.agent.self(), real_rig.other.self()
     assert server is not None
     assert worker is not None
-    policy = access.node_policy(SPEC, worker.node_name)
+    policy = acl.node_policy(SPEC, worker.node_name)
     secret = Secret(str(uuid.uuid4()))
     real_rig.agent.put_policy(policy)
     real_rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "a worker's own", secret))
@@ -569,7 +570,7 @@ def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
     secret = Secret(str(uuid.uuid4()))
     node = rig.other.self()
     assert node is not None
-    own = access.node_policy(SPEC, node.node_name)
+    own = acl.node_policy(SPEC, node.node_name)
     rig.agent.put_policy(own)
     rig.agent.put_token(Token(str(uuid.uuid4()), (own.name, CONTAINERS.name), "few", secret))
     worker = rig.showing(secret)
@@ -663,7 +664,7 @@ def test_everybody_hears_at_once_how_each_node_stands(real_rig: Rig) -> None:
         real_rig.agent.vouch(service.id, health, note)
 
         def told(note: str = note) -> bool | Waiting:
-            nodes = {each["name"]: each for each in fleet.read(Nobody())["nodes"]}
+            nodes = {each["name"]: each for each in cluster_status.read(Nobody())["nodes"]}
             heard[:] = [(each["state"], each["sentence"]) for each in nodes.values()]
             return note in str(heard) or Waiting(heard)
 
@@ -793,7 +794,7 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
 @pytest.fixture
 def policy(rig: Rig, request: pytest.FixtureRequest) -> Policy:
     """What a worker named as the other node may do."""
-    found = replace(access.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
+    found = replace(acl.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
     rig.agent.put_policy(found)
     return found
 
@@ -879,7 +880,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
     agent = rig.showing(secret)
     assert agent.knows_token()
     assert denied(agent.tokens)
-    more = replace(token, policies=tuple(sorted((policy.name, access.MANAGEMENT))))
+    more = replace(token, policies=tuple(sorted((policy.name, acl.MANAGEMENT))))
     rig.agent.put_token(replace(more, secret=None))
     assert rig.agent.tokens()[accessor] == replace(more, secret=None)
     assert accessor in agent.tokens()
@@ -913,18 +914,18 @@ def test_a_deleted_token_is_known_no_more_and_is_not_missed(rig: Rig, policy: Po
 
 
 def test_the_token_of_whoever_shows_none_can_be_given_policies(rig: Rig) -> None:
-    before = rig.agent.tokens()[access.ANONYMOUS]
-    assert before == Token(access.ANONYMOUS, (EVERYBODY.name,), "Anonymous Token")
+    before = rig.agent.tokens()[acl.ANONYMOUS]
+    assert before == Token(acl.ANONYMOUS, (EVERYBODY.name,), "Anonymous Token")
     rig.agent.put_token(replace(before, policies=()))
     assert rig.resolver.consul_servers("consul") == ()
     rig.agent.put_token(before)
-    assert rig.agent.tokens()[access.ANONYMOUS] == before
+    assert rig.agent.tokens()[acl.ANONYMOUS] == before
     assert len(rig.resolver.consul_servers("consul")) == 1
 
 
 def test_the_servers_first_token_is_the_one_that_consul_made(rig: Rig) -> None:
-    [first] = [each for each in rig.agent.tokens().values() if each.description in access.MASTER]
-    assert first.policies == (access.MANAGEMENT,)
+    [first] = [each for each in rig.agent.tokens().values() if each.description in acl.MASTER]
+    assert first.policies == (acl.MANAGEMENT,)
 
 
 def test_a_worker_reads_what_is_for_workers_and_writes_what_is_its_own(
@@ -972,13 +973,13 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     assert denied(restricted.tokens)
     assert denied(restricted.policies)
     assert denied(lambda: restricted.put_policy(EVERYBODY))
-    assert denied(lambda: restricted.put_token(Token(access.ANONYMOUS, (access.MANAGEMENT,))))
-    assert denied(lambda: restricted.delete_token(access.ANONYMOUS))
+    assert denied(lambda: restricted.put_token(Token(acl.ANONYMOUS, (acl.MANAGEMENT,))))
+    assert denied(lambda: restricted.delete_token(acl.ANONYMOUS))
 
 
 def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
     """Of a policy's rules the one for this very key counts."""
-    policy, secret = access.engine_policy(SPEC, OTHER, is_server=False), Secret(str(uuid.uuid4()))
+    policy, secret = acl.engine_policy(SPEC, OTHER, is_server=False), Secret(str(uuid.uuid4()))
     rig.agent.put_policy(policy)
     rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "an engine's", secret))
     engine = rig.showing(secret)
@@ -1204,7 +1205,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "policies": lambda a: a.policies(),
         "put_policy": lambda a: a.put_policy(EVERYBODY),
         "tokens": lambda a: a.tokens(),
-        "put_token": lambda a: a.put_token(Token(access.ANONYMOUS, ())),
+        "put_token": lambda a: a.put_token(Token(acl.ANONYMOUS, ())),
         "delete_token": lambda a: a.delete_token("5f1b4c1e-0000-4000-8000-000000000000"),
         "change_keyring": lambda a: a.change_keyring("install", PKI.seed()),
     }
@@ -1502,7 +1503,7 @@ def mortal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
         life.enter_context(other.running(leader=False))
         again = other.running(leader=False)
         shown = node_token(OWN, other.name)
-        first.agent.put_token(Token(str(uuid.uuid4()), (access.MANAGEMENT,), "mortal", shown))
+        first.agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT,), "mortal", shown))
 
         def refused() -> bool | Waiting:
             log = (other.directory / "log").read_text("utf-8")

@@ -20,9 +20,9 @@ import pytest
 from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer, Secret
 from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, TIMEOUT_S, DockerDaemon
-from nodeagent.machine.containers import Published, RunningContainer
-from nodeagent.machine.engines import ContainerEngine, SwarmEngine
+from nodeagent.machine.docker_protocols import ContainerEngine, SwarmEngine
 from nodeagent.machine.model import Container, ContainerState, SwarmInfo, SwarmNode, Unit
+from nodeagent.machine.published_containers import Published, RunningContainer
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS

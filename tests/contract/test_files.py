@@ -22,7 +22,7 @@ import pytest
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.web import WebFetcher
+from nodeagent.machine.adapters.http_download import WebFetcher
 from nodeagent.machine.protocols import Files, Web
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run, wait_until
@@ -699,7 +699,7 @@ def test_what_a_killed_download_leaves_goes_with_the_next_of_any_name(tmp_path: 
     images = tmp_path / "images"
     program = (
         "import os, pathlib, signal\n"
-        "from nodeagent.machine.adapters.web import WebFetcher\n"
+        "from nodeagent.machine.adapters.http_download import WebFetcher\n"
         "def die(): os.kill(os.getpid(), signal.SIGKILL)\n"
         f"WebFetcher().fetch('{tmp_path}/from', pathlib.Path('{images}/one'), '', die)\n"
     )

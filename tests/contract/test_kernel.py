@@ -12,8 +12,8 @@ from pathlib import Path
 
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.protocols import Host
-from nodeagent.steps import kernel
-from nodeagent.steps.kernel import KernelState
+from nodeagent.steps.node import kernel
+from nodeagent.steps.node.kernel import KernelState
 from tests import programs
 from tests.contract.surroundings import needs_root
 from tests.unit.fakes import World, make_spec

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.consul_agent import ConsulAgent
+from nodeagent.machine.consul_protocol import ConsulAgent
 from tests.contract.surroundings import ConsulNode, own_network
 from tests.contract.test_consul import OWN, REAL, SETTLE_S, fake_node, known, prepare
 from tests.lab import images

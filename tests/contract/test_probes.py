@@ -14,7 +14,7 @@ import pytest
 from nodeagent.diagnose.facts import Context
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.probes import LocalProbes, patience
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run
 from tests.unit.diagnose.probes import FakeProbes

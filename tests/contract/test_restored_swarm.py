@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.features.backups.contents import Backup, Manifest
+from nodeagent.features.backups.restore_object import bring_back
 from nodeagent.machine import protobuf
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_store import SwarmStore
-from nodeagent.operations.backups.bring_back import bring_back
-from nodeagent.operations.backups.contents import Backup, Manifest
 from tests.contract.surroundings import needs_root
 from tests.lab import cluster, images
 from tests.lab.host import Waiting, wait_until

@@ -18,7 +18,7 @@ from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.adapters.network import LocalNetwork
 from nodeagent.machine.adapters.resolver import DnsResolver
 from nodeagent.machine.model import Interface, Rule
-from nodeagent.steps import guard
+from nodeagent.steps.node import metadata_block
 from tests.contract.surroundings import Process, needs_root, own_network
 from tests.lab.host import LabError, run, wait_until
 
@@ -112,8 +112,10 @@ def test_the_guards_unit_puts_up_its_rules_once_and_takes_them_down() -> None:
                 run(*words, env=environment)
             assert len(rules_of_ipv6()) == len(before_of_ipv6) + 4
             found = network.rules()
-            assert set(found) - set(before) == set(guard.ROUTING_RULES)
-            assert len(found) == len(before) + len(guard.ROUTING_RULES), "none of them twice"
+            assert set(found) - set(before) == set(metadata_block.ROUTING_RULES)
+            assert len(found) == len(before) + len(metadata_block.ROUTING_RULES), (
+                "none of them twice"
+            )
         for words in commands("ExecStop"):
             run(*words, env=environment)
         assert (network.rules(), rules_of_ipv6()) == (before, before_of_ipv6)
@@ -171,7 +173,7 @@ def test_a_rule_that_is_not_quite_the_guards_is_told_apart(words: str) -> None:
         run("ip", "rule", "add", "pref", "101", *words.split())
         [found] = set(LocalNetwork().rules()) - set(before)
     assert found.priority == 101
-    assert found not in guard.ROUTING_RULES
+    assert found not in metadata_block.ROUTING_RULES
 
 
 @pytest.mark.lab

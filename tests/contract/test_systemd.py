@@ -13,7 +13,7 @@ import sdnotify
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters import signs
+from nodeagent.machine.adapters import mtime_cache
 from nodeagent.machine.adapters.systemd import SystemdManager
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Systemd
@@ -77,7 +77,7 @@ def rig(
     for name in FAILING:
         machine.write(f"{units}/{name}", FAILS)
     machine.sh(f"ln -sf /dev/null {units}/masked.service")
-    traces = [Path(f"/proc/{machine.leader}/root{path}") for path in signs.UNITS]
+    traces = [Path(f"/proc/{machine.leader}/root{path}") for path in mtime_cache.UNITS]
     systemd = SystemdManager(traces, Path(f"/proc/{machine.leader}/root{paths.UNITS}"))
     systemd.reload()
     yield Rig(systemd)
@@ -173,7 +173,7 @@ def test_a_unit_that_was_edited_has_its_new_command(
     """What was seen a moment ago holds only until `systemctl daemon-reload`, which comes alone."""
     machine, _ = machines
     name = "runs.service"
-    traces = " ".join(map(str, signs.UNITS))
+    traces = " ".join(map(str, mtime_cache.UNITS))
     machine.sh(f"touch -d '1 minute ago' {traces}")  # or nothing would be remembered
     assert [word.text for word in rig.systemd.unit(name).command] == ["sleep", "infinity"]
     machine.write(f"/etc/systemd/system/{name}", RUNS.replace("infinity", "1h"))

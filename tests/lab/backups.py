@@ -12,9 +12,9 @@ from typing import Any
 import yaml
 
 from nodeagent import paths
+from nodeagent.features.backups import contents
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.operations.backups import contents
 from tests.lab import cluster, host, pages
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Machine, is_listening_on

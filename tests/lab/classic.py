@@ -21,7 +21,7 @@ from collections.abc import Sequence
 
 from nodeagent import paths
 from nodeagent.spec import spec
-from nodeagent.steps import consul_config
+from nodeagent.steps.consul import consul_config
 from tests.lab import images
 from tests.lab.cluster import PROJECT, on_all, servers_of
 from tests.lab.lab import Machine

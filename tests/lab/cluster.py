@@ -31,7 +31,7 @@ import yaml
 
 from nodeagent import paths
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.operations import userdata
+from nodeagent.operations.provision import cloud_config
 from nodeagent.spec import secrets, spec
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
@@ -118,8 +118,8 @@ def user_data(cluster: Mapping[str, Any], role: spec.Role) -> str:
     parsed = spec.parse(json.dumps(cluster), "cluster.yaml", spec.Cluster)
     keys = None
     if parsed.is_secured:
-        keys = userdata.secrets_text(parsed, role, server_secrets(), LocalPki(), time.time())
-    return userdata.render(parsed, role, keys)
+        keys = cloud_config.secrets_text(parsed, role, server_secrets(), LocalPki(), time.time())
+    return cloud_config.render(parsed, role, keys)
 
 
 def make(
@@ -211,7 +211,7 @@ systemctl start nodeagent
 def shorter_waits(machines: Sequence[Machine], seconds: Mapping[str, float]) -> Iterator[None]:
     """Have the agents of these machines wait less long, for as long as the block lasts.
 
-    `seconds` has values for constants of the program, by names like `steps.consul.HUNG_S`.
+    `seconds` has values for constants of the program, by names like `steps.consul.step.HUNG_S`.
     """
     for machine in machines:
         machine.write("/srv/waits.json", json.dumps(seconds))

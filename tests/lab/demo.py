@@ -11,14 +11,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from nodeagent.agent import step_order
 from nodeagent.agent.status import MARKS
-from nodeagent.steps import story
 from tests.lab import cluster, host, images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 
-STEPS = tuple(step.name for step in story.STEPS)
+STEPS = tuple(step.name for step in step_order.STEPS)
 TIMEOUT_S = 300
 
 

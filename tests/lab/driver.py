@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent import cli
+from nodeagent.agent import step_order
 from nodeagent.converge import cycle
 from nodeagent.converge.changes import Change
 from nodeagent.converge.plan import Plan, Step, wait
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import story
 
 DIRECTORY = Path("/run/driver")
 DIE_AFTER = DIRECTORY / "die_after"
@@ -66,7 +66,9 @@ def main() -> int:
             os.kill(os.getpid(), signal.SIGKILL)
 
     cycle.make = apply
-    story.STEPS = tuple(held(step) if step.name == "quorum" else step for step in story.STEPS)
+    step_order.STEPS = tuple(
+        held(step) if step.name == "quorum" else step for step in step_order.STEPS
+    )
     return cli.main(["run"])
 
 

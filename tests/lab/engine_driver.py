@@ -25,10 +25,11 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import make, run_cycle
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.adapters import systemd
-from nodeagent.machine.adapters.node import this_machine
+from nodeagent.machine.adapters.local_host import this_machine
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec
-from nodeagent.steps import engine, engine_state
+from nodeagent.steps.engine import engine_state
+from nodeagent.steps.engine import step as engine
 
 SPEC = Path("/run/driver/node.yaml")
 PAUSE_S = 0.1  # between two cycles

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.steps import disks
-from nodeagent.steps.room import origins
+from nodeagent.features.disk import image_origins
+from nodeagent.steps.node import data_disks
 from tests.lab import cluster, registry
 from tests.lab.data_disks import LOOP_DEVICES
 from tests.lab.host import Waiting, run, wait_until
@@ -98,7 +98,7 @@ class Pair:
         return wait_until(sentence, ROUND_S, f"the step room to say {words!r}")
 
     def wait_judged(self, *ids: str) -> None:
-        file = cluster.inside(self.worker, str(origins.FILE))
+        file = cluster.inside(self.worker, str(image_origins.FILE))
 
         def are_noted() -> bool:
             return file.exists() and all(id_ in file.read_text("utf-8") for id_ in ids)
@@ -131,4 +131,4 @@ def attach_disk(machine: Machine) -> None:
     machine.write("/etc/fstab", f"/{file} {PLACE} ext4 loop 0 0\n")
     machine.write(str(paths.DAEMON_JSON), json.dumps({"data-root": f"{PLACE}/docker"}))
     containerd = f'root = "{PLACE}/containerd"\ndisabled_plugins = ["cri"]\n'
-    machine.write(str(disks.CONTAINERD_CONFIG), containerd)
+    machine.write(str(data_disks.CONTAINERD_CONFIG), containerd)

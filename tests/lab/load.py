@@ -14,8 +14,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.agent import pictures
-from nodeagent.operations.remember import DAY_S
+from nodeagent.agent import baseline_timer
+from nodeagent.diagnose.baseline.record_baseline import DAY_S
 from tests.lab import cluster
 from tests.lab.counter import ASKED
 from tests.lab.lab import Machine
@@ -69,7 +69,7 @@ def pictures_percent(machine: Machine) -> float:
 
     with_checks_s = processor_time_s("changes --remember")
     without_s = processor_time_s("picture")
-    return 100 * (with_checks_s + (DAY_S / pictures.LONGEST_S - 1) * without_s) / DAY_S
+    return 100 * (with_checks_s + (DAY_S / baseline_timer.LONGEST_S - 1) * without_s) / DAY_S
 
 
 def memory_parts(machine: Machine) -> dict[str, float]:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.steps import dns
+from nodeagent.steps.node import dns
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import BRIDGE, GATEWAY, Lab, Machine

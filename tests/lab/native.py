@@ -22,7 +22,7 @@ from typing import Literal
 
 from nodeagent import paths
 from nodeagent.spec import spec
-from nodeagent.steps import consul_config
+from nodeagent.steps.consul import consul_config
 from tests.lab import cluster
 from tests.lab.cluster import on_all
 from tests.lab.host import Waiting, wait_until

@@ -13,8 +13,8 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from nodeagent.agent.rows import MEND
-from nodeagent.machine.overlay_rows import loses_rows
+from nodeagent.features.overlay_fdb.timer import MEND
+from nodeagent.machine.overlay_fdb import loses_rows
 from tests.lab import backups
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine

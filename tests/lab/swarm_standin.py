@@ -3,7 +3,7 @@
 
 `manage` and `join` do in Consul what the real ones do, ask Engines as they do, and answer /_ping,
 /version and /info; nothing else of Swarm is here. tests/golden/swarm.*.json have what the real one
-did, and tests/contract/test_swarm_manager.py compares. Names in comments are those of the sources
+did, and tests/contract/test_classic_manager.py compares. Names in comments are those of the sources
 of docker/swarm, tag v1.2.9. It runs on Python 3.11's own library, in an image with little else.
 
 `join` registers the address of one Engine in Consul, and again after each heartbeat. `manage` has

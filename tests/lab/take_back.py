@@ -9,10 +9,10 @@ from __future__ import annotations
 import sys
 
 from nodeagent import paths
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge import cycle
-from nodeagent.machine.adapters.node import this_machine
+from nodeagent.machine.adapters.local_host import this_machine
 from nodeagent.spec import spec
-from nodeagent.steps.story import STEPS
 
 
 def main() -> int:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.adapters import node
+from nodeagent.machine.adapters import local_host
 from nodeagent.machine.protocols import Host
 from tests.unit.fakes import SPEC, Machine, World, make_spec
 
@@ -59,6 +59,6 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     def this_machine() -> Host:
         return machine.host
 
-    monkeypatch.setattr(node, "this_machine", this_machine)
+    monkeypatch.setattr(local_host, "this_machine", this_machine)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     return machine

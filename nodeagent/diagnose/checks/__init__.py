@@ -11,35 +11,35 @@ from typing import Any
 from nodeagent.diagnose.checks import (
     agent,
     backups,
+    boltdb_files,
     cloudinit,
     consul,
-    containers,
-    databases,
+    consul_cluster,
     engine,
+    functional,
     host,
     network,
     packages,
-    peers,
-    run,
+    preconditions,
+    service_dns,
+    service_registration,
     swarm,
-    task_names,
     units,
-    use,
 )
-from nodeagent.diagnose.facts import Source, before, engine_config, meant, trials
+from nodeagent.diagnose.facts import Source, active_probes, baseline_diff, engine_config, workloads
+from nodeagent.diagnose.facts import boltdb_files as databases_facts
 from nodeagent.diagnose.facts import consul as consul_facts
-from nodeagent.diagnose.facts import containers as containers_facts
-from nodeagent.diagnose.facts import databases as databases_facts
+from nodeagent.diagnose.facts import consul_cluster as peers_facts
 from nodeagent.diagnose.facts import engine as engine_facts
 from nodeagent.diagnose.facts import host as host_facts
 from nodeagent.diagnose.facts import network as network_facts
 from nodeagent.diagnose.facts import overlay as overlay_facts
 from nodeagent.diagnose.facts import packages as packages_facts
-from nodeagent.diagnose.facts import peers as peers_facts
-from nodeagent.diagnose.facts import run as run_facts
+from nodeagent.diagnose.facts import preconditions as run_facts
+from nodeagent.diagnose.facts import service_dns as task_names_facts
+from nodeagent.diagnose.facts import service_registration as containers_facts
 from nodeagent.diagnose.facts import steps as steps_facts
 from nodeagent.diagnose.facts import swarm as swarm_facts
-from nodeagent.diagnose.facts import task_names as task_names_facts
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
@@ -59,26 +59,26 @@ SOURCES: tuple[Source[Any], ...] = (
     *swarm_facts.SOURCES,
     *overlay_facts.SOURCES,
     *task_names_facts.SOURCES,
-    *before.SOURCES,
-    *trials.SOURCES,
-    *meant.SOURCES,
+    *baseline_diff.SOURCES,
+    *active_probes.SOURCES,
+    *workloads.SOURCES,
 )
 
 CHECKS: tuple[Check, ...] = (
-    *run.CHECKS,
+    *preconditions.CHECKS,
     *host.CHECKS,
     *packages.CHECKS,
-    *databases.CHECKS,
+    *boltdb_files.CHECKS,
     *network.CHECKS,
     *cloudinit.CHECKS,
     *units.CHECKS,
     *consul.CHECKS,
-    *peers.CHECKS,
-    *containers.CHECKS,
+    *consul_cluster.CHECKS,
+    *service_registration.CHECKS,
     *engine.CHECKS,
     *swarm.CHECKS,
-    *task_names.CHECKS,
+    *service_dns.CHECKS,
     *backups.CHECKS,
     *agent.CHECKS,
-    *use.CHECKS,
+    *functional.CHECKS,
 )

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import since_boot_s
-from nodeagent.diagnose.facts.run import CLOCK, SPEC, STATUS, UNITS, AgentStatus
+from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC, STATUS, UNITS, AgentStatus
 from nodeagent.diagnose.facts.steps import STEPS, StepRow
 from nodeagent.diagnose.facts.units import AGENT, CHANGEABLE, PRIVATE, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import STEP_LAYERS, all_steps, is_paused
+from nodeagent.diagnose.step_findings import STEP_LAYERS, all_steps, is_paused
 
 SETTLED_S = 60.0  # `install` restarts the agent by then
 STUCK_S = 120.0  # for as long the agent may wait for the same thing

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.diagnose.facts.run import BACKUPS, CLOCK, SPEC, STATUS
+from nodeagent.diagnose.facts.preconditions import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
-from nodeagent.machine import backup_words
-from nodeagent.machine.backup_records import Summary
+from nodeagent.features.backups import status_text
+from nodeagent.steps.records.backup_records import Summary
 
 
 def _backups(facts: Facts) -> Iterator[Finding]:
@@ -19,9 +19,9 @@ def _backups(facts: Facts) -> Iterator[Finding]:
         return
     now = facts[CLOCK]["now"]
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
-    is_unsent &= backup_words.is_late(summary, summary.sent_at, now)
-    if backup_words.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
-        cause = f"backups: {backup_words.sentence(summary, now)}"
+    is_unsent &= status_text.is_late(summary, summary.sent_at, now)
+    if status_text.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
+        cause = f"backups: {status_text.sentence(summary, now)}"
     elif "backups.before" in summary.trouble:
         cause = "the last backup lacks your files, for backups.before has failed"
     else:

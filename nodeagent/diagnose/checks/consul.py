@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.consul_evidence import (
+from nodeagent.diagnose.checks.consul_common import (
     ADDRESS,
     CONSEQUENCES,
     RECENT_S,
@@ -41,13 +41,13 @@ from nodeagent.diagnose.checks.consul_evidence import (
     severity_of_other_node,
 )
 from nodeagent.diagnose.facts.consul import CONSUL_FILES, CONSUL_LOG, CONSUL_STATUS, ConsulStatus
-from nodeagent.diagnose.facts.peers import CONSUL_INGRESS, CONSUL_LED
-from nodeagent.diagnose.facts.run import CLOCK, SPEC
+from nodeagent.diagnose.facts.consul_cluster import CONSUL_INGRESS, CONSUL_LED
+from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import Process
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling
-from nodeagent.diagnose.steps import find_step, is_yet_to_come, step_finding, wake_agent
-from nodeagent.steps.consul_config import SYSTEM_DOCKER
-from nodeagent.steps.forgotten import ASK_AGAIN
+from nodeagent.diagnose.step_findings import find_step, is_yet_to_come, step_finding, wake_agent
+from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER
+from nodeagent.steps.swarm.orphaned_workers import ASK_AGAIN
 
 DAY_S = 86400
 # A container that has ended so often in a row, and been up since for less than this.
@@ -381,7 +381,9 @@ def _acl(facts: Facts) -> Iterator[Finding]:
     if refusal:
         yield refusal
         return
-    forgotten_workers = find_step(facts, "members").get("notice")  # see steps/forgotten.py
+    forgotten_workers = find_step(facts, "members").get(
+        "notice"
+    )  # see steps/swarm/orphaned_workers.py
     if forgotten_workers:
         cause = forgotten_workers.partition("; ")[0]
         yield remark(cause, forgotten_workers, fix=f"on each of them: {ASK_AGAIN}")

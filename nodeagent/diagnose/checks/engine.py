@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.diagnose.checks import engine_config, engine_containers
-from nodeagent.diagnose.checks.engine_questions import (
+from nodeagent.diagnose.checks.engine_common import (
     APPLY,
     LIVE,
     MOST_CHARACTERS,
@@ -36,12 +36,12 @@ from nodeagent.diagnose.checks.engine_questions import (
 from nodeagent.diagnose.facts.engine import CLASSIC, INFO, PING, line_time
 from nodeagent.diagnose.facts.engine_config import DATA_ROOT, ENGINE_SERVICE, PROGRAM, DataRoot
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import step_findings
-from nodeagent.machine.engine_program import CONSUL_TOKEN
-from nodeagent.spec import engine_limits
-from nodeagent.spec.engine_keys import GRAPH_DRIVERS
+from nodeagent.diagnose.step_findings import step_findings
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+from nodeagent.spec import daemon_json_rules
+from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 from nodeagent.spec.engine_options import CLASSIC_BEFORE, DEFAULT_DATA_ROOT
-from nodeagent.steps.engine import OLDEST
+from nodeagent.steps.engine.step import OLDEST
 
 CONTAINERD = "containerd.service"
 CLIENT_API = (1, 45)  # the newest that our client of the Engine speaks (docker-py 7.2)
@@ -103,7 +103,7 @@ def _build(facts: Facts) -> Iterator[Finding]:
     if not store or version_number(facts) >= CLASSIC_BEFORE:
         return
     has_consul = facts[PROGRAM].get("has_consul") is not False
-    reason, _ = engine_limits.refusal(
+    reason, _ = daemon_json_rules.refusal(
         {"cluster-store": store}, version(facts), has_consul=has_consul, is_classic=True
     )
     if reason or last_words(facts, "discovery service not supported"):
@@ -241,13 +241,13 @@ def _back_to_driver(facts: Facts, name: str) -> Commands:
     """Return how the Engine sees an earlier driver's images again; () if it would lose others."""
     info = facts[INFO]
     options = config(facts)
-    asks_for_containerd = engine_limits.has_feature(options, engine_limits.CONTAINERD_STORE)
+    asks_for_containerd = daemon_json_rules.has_feature(options, daemon_json_rules.CONTAINERD_STORE)
     if info["driver"] in GRAPH_DRIVERS and not asks_for_containerd:
         return (f"sudoedit {paths.DAEMON_JSON}  # storage-driver: {name}",)
     # With containerd's store no older driver can be named, or the Engine does not start.
     if info.get("images") != 0 or info.get("containers") != 0:
         return ()
-    edit = f"features: {{{engine_limits.CONTAINERD_STORE}: false}}, and no storage-driver"
+    edit = f"features: {{{daemon_json_rules.CONTAINERD_STORE}: false}}, and no storage-driver"
     return (f"sudoedit {paths.DAEMON_JSON}  # {edit}",)
 
 

@@ -14,8 +14,12 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.advice import set_aside
-from nodeagent.diagnose.checks.engine_questions import (
+from nodeagent.diagnose.checks.daemon_json_values import (
+    by_flag_names,
+    impossible_values,
+    values_named_in,
+)
+from nodeagent.diagnose.checks.engine_common import (
     APPLY,
     FILE,
     MOST_CHARACTERS,
@@ -37,11 +41,6 @@ from nodeagent.diagnose.checks.engine_questions import (
     version_number,
     without_option,
 )
-from nodeagent.diagnose.checks.engine_values import (
-    by_flag_names,
-    impossible_values,
-    values_named_in,
-)
 from nodeagent.diagnose.facts.engine import INFO
 from nodeagent.diagnose.facts.engine_config import (
     APPLIED,
@@ -52,11 +51,12 @@ from nodeagent.diagnose.facts.engine_config import (
     OptionsFile,
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
-from nodeagent.diagnose.steps import find_step, step_findings
-from nodeagent.machine import engine_program
+from nodeagent.diagnose.safe_advice import set_aside
+from nodeagent.diagnose.step_findings import find_step, step_findings
+from nodeagent.machine import dockerd_flags
 from nodeagent.machine.model import JsonObject
-from nodeagent.spec import engine_keys, engine_limits, engine_options
-from nodeagent.spec.engine_keys import (
+from nodeagent.spec import daemon_json_rules, daemon_json_schema, engine_options
+from nodeagent.spec.daemon_json_schema import (
     AS_OF,
     CLUSTER_STORE_KEYS,
     KEYS_OF_SEVERAL_TYPES,
@@ -174,7 +174,7 @@ def _type(facts: Facts) -> Iterator[Finding]:
 
 
 def _type_faults(key: str, value: Any) -> Iterator[str]:
-    fault = engine_keys.fault({key: value})
+    fault = daemon_json_schema.fault({key: value})
     if fault:
         yield fault
     elif key in TYPE_WITHIN:
@@ -216,10 +216,10 @@ def _keys_refused(verdict: str) -> list[str]:
 
 def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     """Return why this Engine may not know a key, by the tables; "" if it may know it."""
-    number = engine_program.version_of(build)
+    number = dockerd_flags.version_of(build)
     if key in UNTIL and number >= UNTIL[key]:
         if key in CLUSTER_STORE_KEYS:
-            return engine_limits.store_removed(key, build)
+            return daemon_json_rules.store_removed(key, build)
         return f"{key} was removed before Docker Engine {build}"
     if key in SINCE and number < SINCE[key]:
         return f"{key} came after Docker Engine {build}"
@@ -276,7 +276,7 @@ def _log_options(facts: Facts) -> Iterator[Finding]:
     if not all(isinstance(text, str) for text in log_opts.values()):
         return
     options = {"log-driver": driver, "log-opts": log_opts}
-    reason, _ = engine_limits.refusal(options, version(facts), has_consul=True, is_classic=True)
+    reason, _ = daemon_json_rules.refusal(options, version(facts), has_consul=True, is_classic=True)
     if not reason:
         words = last_words(
             facts,
@@ -353,7 +353,7 @@ def _swarm(facts: Facts) -> Iterator[Finding]:
     evidence = "native Swarm: the spec"
     if root["has_swarm"]:
         evidence = f"native Swarm: {root['path']}/swarm"
-    for key in engine_limits.NOT_WITH_SWARM:
+    for key in daemon_json_rules.NOT_WITH_SWARM:
         if key in UNTIL and version_number(facts) >= UNTIL[key]:
             continue  # the Engine does not know it, which another check says
         is_flag = flag(facts, key, "false") != "false"
@@ -362,7 +362,7 @@ def _swarm(facts: Facts) -> Iterator[Finding]:
             cause = f"{key} in {place}, and the Engine is in a native Swarm, which excludes that"
             yield _prevents_start(facts, cause, evidence, mend=_take_out(key, place))
     flag_values = {key: option["values"] for key, option in flags(facts).items()}
-    if engine_limits.has_firewall_without_swarm(config(facts), flag_values, version(facts)):
+    if daemon_json_rules.has_firewall_without_swarm(config(facts), flag_values, version(facts)):
         key = "firewall-backend"
         place = flags(facts)[key]["place"] if key in flag_values else FILE
         cause = f"{key} is nftables in {place}, and a native Swarm excludes that"

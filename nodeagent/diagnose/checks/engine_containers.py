@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Iterator
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.engine_questions import (
+from nodeagent.diagnose.checks.engine_common import (
     LIVE,
     MOST_CHARACTERS,
     RESTART,
@@ -40,8 +40,8 @@ from nodeagent.diagnose.facts.engine import (
 )
 from nodeagent.diagnose.facts.network import BRIDGE_NAMES, CARDS
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import find_step
-from nodeagent.machine.engine_program import NETWORK_STORE
+from nodeagent.diagnose.step_findings import find_step
+from nodeagent.machine.dockerd_flags import NETWORK_STORE
 from nodeagent.spec import engine_options
 
 MOST_RESTARTS = 4  # that may be a coincidence; with more, a container ends again and again

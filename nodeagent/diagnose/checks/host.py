@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.engine_questions import running_info
+from nodeagent.diagnose.checks.engine_common import running_info
 from nodeagent.diagnose.facts.host import (
     DELETED,
     DISKS,
@@ -35,10 +35,10 @@ from nodeagent.diagnose.facts.host import (
 )
 from nodeagent.diagnose.facts.network import CARDS, LISTENERS, PEERS
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import MAX_CAUSE, find_step, step_findings
+from nodeagent.diagnose.step_findings import MAX_CAUSE, find_step, step_findings
 from nodeagent.machine.model import short_name
-from nodeagent.spec.engine_keys import GRAPH_DRIVERS
-from nodeagent.steps.identity import NODE_NAME, Record
+from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
+from nodeagent.steps.node.identity import NODE_NAME, Record
 
 GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any

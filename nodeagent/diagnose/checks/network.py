@@ -14,9 +14,9 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from nodeagent import paths
-from nodeagent.diagnose.checks import names, other_machines
-from nodeagent.diagnose.checks.engine_questions import Commands, config
-from nodeagent.diagnose.checks.firewall import Packet, Tables, dropped, parsed, program_for
+from nodeagent.diagnose.checks import host_dns, node_reachability
+from nodeagent.diagnose.checks.engine_common import Commands, config
+from nodeagent.diagnose.checks.firewall_trace import Packet, Tables, dropped, parsed, program_for
 from nodeagent.diagnose.checks.host import CLUSTER
 from nodeagent.diagnose.facts.engine_config import OPTIONS_FILE, options_in
 from nodeagent.diagnose.facts.network import (
@@ -35,7 +35,7 @@ from nodeagent.diagnose.facts.network import (
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
 from nodeagent.spec.engine_options import DRIVER_MTU
-from nodeagent.steps import dns
+from nodeagent.steps.node import dns
 
 VXLAN_BYTES = 50  # what VXLAN adds to each packet of an overlay network
 DEFAULT_MTU_BELOW = 1500  # that the Engine assumes without DRIVER_MTU
@@ -614,6 +614,6 @@ CHECKS = (
     settling("host.net.route", "host", "routes lead to the other machines", _route),
     Check("host.net.ports", "host", "no other program has a port that the node needs", _ports),
     Check("host.net.firewall", "host", "no local rule drops what the cluster needs", _firewall),
-    *other_machines.CHECKS,
-    *names.CHECKS,
+    *node_reachability.CHECKS,
+    *host_dns.CHECKS,
 )

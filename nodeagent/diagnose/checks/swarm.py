@@ -17,10 +17,10 @@ from dataclasses import replace
 from functools import partial
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.consul_evidence import RECOVER
+from nodeagent.diagnose.checks.consul_common import RECOVER
 from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay, narrow_card
 from nodeagent.diagnose.facts.network import CARDS, addresses_of
-from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS
+from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
     SWARM_CONTAINERS,
     SWARM_ENGINE,
@@ -30,13 +30,13 @@ from nodeagent.diagnose.facts.swarm import (
     SWARM_RECORD,
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.steps import find_step, step_finding
+from nodeagent.diagnose.step_findings import find_step, step_finding
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import JsonObject
-from nodeagent.steps import swarm_nodes
 from nodeagent.steps.classic import membership
-from nodeagent.steps.consul_config import SYSTEM_DOCKER
-from nodeagent.steps.drain.records import ASKED, LEAVE
+from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER
+from nodeagent.steps.records.drain_records import ASKED, LEAVE
+from nodeagent.steps.swarm import swarm_nodes
 
 DAY_S = 86_400.0
 MOST_NAMES = 4  # of nodes that one finding lists

@@ -13,16 +13,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from nodeagent import paths
-from nodeagent.diagnose.checks import signatures
-from nodeagent.diagnose.checks.consul_evidence import reason_of_end
-from nodeagent.diagnose.checks.engine_questions import directory_for_socket
+from nodeagent.diagnose.checks import log_patterns
+from nodeagent.diagnose.checks.consul_common import reason_of_end
+from nodeagent.diagnose.checks.engine_common import directory_for_socket
 from nodeagent.diagnose.facts import since_boot_s
 from nodeagent.diagnose.facts.consul import CONSUL_FILES
-from nodeagent.diagnose.facts.run import CLOCK, MODE, SPEC, STATUS, UNITS
+from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS, UNITS
 from nodeagent.diagnose.facts.units import AGENT, PROCESS_STATES, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
-from nodeagent.diagnose.steps import MAX_CAUSE, wake_agent
-from nodeagent.steps.units import unmask
+from nodeagent.diagnose.step_findings import MAX_CAUSE, wake_agent
+from nodeagent.steps.node.service_prerequisites import unmask
 
 MANY_RESTARTS = 3
 STATUSES_OF_SYSTEMD = range(200, 246)  # of a program that it could not execute: systemd.exec(5)
@@ -121,7 +121,7 @@ def _idle(facts: Facts, unit: str, name: str) -> Finding | None:
     is_loop = restarts > MANY_RESTARTS and _has_just_started(facts, properties)
     if not is_loop and not is_starting_again:
         return None
-    if signatures.cause(unit, facts[UNIT_LOGS].get(unit, []))[0]:
+    if log_patterns.cause(unit, facts[UNIT_LOGS].get(unit, []))[0]:
         trouble = _ended(facts, unit, name, f"systemctl show {unit}: {restarts} restarts")
     else:
         trouble = Finding(
@@ -148,9 +148,9 @@ def _ended(facts: Facts, unit: str, name: str, state: str) -> Finding:
     properties = facts[UNITS][unit]
     result = properties.get("Result", "")
     log = facts[UNIT_LOGS].get(unit, [])
-    known_cause, line = signatures.cause(unit, log)
+    known_cause, line = log_patterns.cause(unit, log)
     start_again = f"systemctl reset-failed {unit}; systemctl start {unit}"
-    if signatures.is_of_systemd(line):
+    if log_patterns.is_of_systemd(line):
         return Finding(
             cause=f"{name} does not run: {known_cause}",
             evidence=(line, state),
@@ -167,11 +167,11 @@ def _ended(facts: Facts, unit: str, name: str, state: str) -> Finding:
         return Finding(
             cause=f"{name} does not run: {known_cause}",
             evidence=(line, state),
-            fix=(*signatures.remedy(line, engine_root, facts[CLOCK]["now"]), start_again),
+            fix=(*log_patterns.remedy(line, engine_root, facts[CLOCK]["now"]), start_again),
         )
     status = properties.get("ExecMainStatus", "?")
     ending = RESULTS.get(result, f"exited with status {status}")
-    own_lines = signatures.own_lines(unit, log)
+    own_lines = log_patterns.own_lines(unit, log)
     if result == "exit-code" and not _was_executed(properties):
         ending = f"could not be executed: status {status} in systemd.exec(5)"
     elif own_lines and result in ("exit-code", "start-limit-hit"):

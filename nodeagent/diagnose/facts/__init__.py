@@ -20,12 +20,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nodeagent import paths
+from nodeagent.diagnose.baseline.peer_baseline import Sketch
 from nodeagent.diagnose.findings import Fact, Facts, Value
 from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, JsonObject
-from nodeagent.machine.probes import Probes
-from nodeagent.picture.siblings import Sketch
+from nodeagent.machine.probe_protocol import Probes
 from nodeagent.spec.address import kept_address
 from nodeagent.spec.metadata import known
 from nodeagent.spec.spec import Spec, load
@@ -149,7 +149,7 @@ class Context:
     def load_spec(self) -> Spec:
         """Return the spec with what the provider's metadata fills in, and with what runs Consul.
 
-        The latter follows steps/consul_runtime.py by what can be seen from here. Raises SpecError.
+        The latter follows steps/consul/consul_runtime.py by what can be seen from here. Raises SpecError.
         """
         spec = load(paths.SPEC, Spec)
         metadata = self.probes.read(str(paths.METADATA))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 
 #: Where apt writes, and the trial does not. apt makes them if they are gone.
 DIRECTORIES = ("/var/lib/apt/lists", "/var/cache/apt")

@@ -16,7 +16,7 @@ from nodeagent.diagnose.facts.units import Process, process
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api, consul_log, json_text
 from nodeagent.machine.consul_api import section
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 
 MOST_ENTRIES = 60  # of the log
 MOST_TIMES = 5  # of each entry

@@ -19,11 +19,11 @@ from nodeagent.diagnose.facts import Context, Source, as_object, twice
 from nodeagent.diagnose.facts.engine_config import data_root, decoded, options_in
 from nodeagent.errors import HostError
 from nodeagent.machine import stored_containers
-from nodeagent.machine.containers import FILE as CONTAINER_FILE
-from nodeagent.machine.engine_program import CONSUL_TOKEN
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
 from nodeagent.machine.model import JsonObject, options_shown
+from nodeagent.machine.published_containers import FILE as CONTAINER_FILE
 from nodeagent.spec.engine_options import Options
-from nodeagent.steps.engine_state import FIRST_LINE, QUIET_LINE
+from nodeagent.steps.engine.engine_state import FIRST_LINE, QUIET_LINE
 
 SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
 PING_TIMEOUT_S = 1.1  # longer than a busy machine takes: an Engine that is later hangs

@@ -17,14 +17,14 @@ from typing import Any, TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, since_boot_s
 from nodeagent.errors import HostError
-from nodeagent.machine import engine_program, json_text
+from nodeagent.machine import dockerd_flags, json_text
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.engine_program import VALIDATE_SINCE, version_of
+from nodeagent.machine.dockerd_flags import VALIDATE_SINCE, version_of
 from nodeagent.machine.model import JsonObject, Word
 from nodeagent.spec import engine_options
 from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT, Options
-from nodeagent.steps.mode import SWARM_STATE
+from nodeagent.steps.swarm.mode import SWARM_STATE
 
 # Keys whose texts may be secret: proxies are given with passwords, some log drivers with tokens.
 SECRET = re.compile(r"(?i)token|secret|passw|credential|api-?key|proxy")
@@ -214,11 +214,11 @@ class Program(TypedDict):
 
 
 def _program(context: Context) -> Program:
-    program = next(filter(context.has, engine_program.PROGRAMS), None)
+    program = next(filter(context.has, dockerd_flags.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
     output = context.probes.version_output(str(program))
-    version = engine_program.version_printed(output)
+    version = dockerd_flags.version_printed(output)
     has_consul = None
     names_store = engine_options.names_store(context.text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
@@ -241,7 +241,7 @@ def _refusal(context: Context, program: Path, version: str) -> str | None:
         return ""
     try:
         command, _, _ = _show_unit(context)
-        validation = engine_program.validation(program, command, paths.DAEMON_JSON)
+        validation = dockerd_flags.validation(program, command, paths.DAEMON_JSON)
         context.probes.run(*validation)
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time

@@ -22,8 +22,8 @@ from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import systemd
-from nodeagent.machine.probes import Probes
-from nodeagent.steps import disks, kernel
+from nodeagent.machine.probe_protocol import Probes
+from nodeagent.steps.node import data_disks, kernel
 
 JOURNAL = "/var/log/journal"
 SHORT = 0.1  # the share of free space below which what takes it is looked for
@@ -117,7 +117,7 @@ def _not_mounted(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
     places = systemd.places_of_mounts(Path(_containerd_root(context)))
     try:
-        if not context.is_active(disks.CONTAINERD_UNIT):  # or systemd does not answer
+        if not context.is_active(data_disks.CONTAINERD_UNIT):  # or systemd does not answer
             return []
         output = context.probes.run(*systemd.command_for_mounts(places))
     except HostError:
@@ -130,8 +130,8 @@ def _not_mounted(context: Context) -> list[AbsentDisk]:
 
 def _containerd_root(context: Context) -> str:
     """Return the directory in which containerd keeps images."""
-    config = context.text(disks.CONTAINERD_CONFIG)
-    return str(disks.root_of_containerd(config))
+    config = context.text(data_disks.CONTAINERD_CONFIG)
+    return str(data_disks.root_of_containerd(config))
 
 
 def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:

@@ -18,15 +18,15 @@ from typing import TypedDict, TypeVar, cast
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_object, twice
+from nodeagent.diagnose.facts.consul_cluster import Asker
 from nodeagent.diagnose.facts.engine import networks_of
-from nodeagent.diagnose.facts.peers import Asker
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 from nodeagent.spec.address import NoAddress, cluster_address
-from nodeagent.steps import dns
-from nodeagent.steps.resolv_conf import MOST_SERVERS, STUB_SERVERS, asks_resolved, servers_in
+from nodeagent.steps.node import dns
+from nodeagent.steps.node.resolv_conf import MOST_SERVERS, STUB_SERVERS, asks_resolved, servers_in
 
 T = TypeVar("T")
 Place = tuple[str, int]  # an address and a TCP port

@@ -18,7 +18,7 @@ from nodeagent.diagnose.facts import DEEP_TIMEOUT_S, Context, Source, at_once
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 
 SPACES = "/run/docker/netns"  # the Engine's network namespaces, an overlay network's with a hyphen
 MOST_WAYS = 30  # that are tried: each is one node in one network

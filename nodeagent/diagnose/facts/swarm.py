@@ -11,18 +11,18 @@ from typing import TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source, as_object
+from nodeagent.diagnose.facts.consul_cluster import Asker
 from nodeagent.diagnose.facts.engine_config import data_root
-from nodeagent.diagnose.facts.peers import Asker
 from nodeagent.diagnose.facts.units import process
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters.engine_answers import swarm_node
+from nodeagent.machine.adapters.engine_responses import swarm_node
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes import Probes
+from nodeagent.machine.probe_protocol import Probes
 from nodeagent.steps.classic import membership
-from nodeagent.steps.drain.records import Hold
-from nodeagent.steps.mode import SWARM_STATE
-from nodeagent.steps.swarm_record import Keys
+from nodeagent.steps.records.drain_records import Hold
+from nodeagent.steps.records.swarm_record import Keys
+from nodeagent.steps.swarm.mode import SWARM_STATE
 
 ENGINE = f"unix:{paths.ENGINE_SOCKET}:"
 SYSTEM_ENGINE = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:"

@@ -10,9 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.program import run
+from nodeagent.machine.adapters.subprocesses import run
+from nodeagent.machine.package_manager import Upgrade
 from nodeagent.machine.protocols import Clock
-from nodeagent.machine.updater import Upgrade
 
 # nodeagent-update.service ends after an hour, whatever it does. It also sets the variables that
 # keep these programs from asking questions.

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters import backup_file, swarm_log
+from nodeagent.machine.adapters import backup_file, raft_wal
 from nodeagent.machine.adapters.consul import LocalConsul
 from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, DockerDaemon, swarm_address
 from nodeagent.machine.model import JsonObject, Member
@@ -142,7 +142,7 @@ class LocalBackupTools:
     def read_swarm(self, directory: Path) -> SwarmStore:
         unlock_key = self._engine.swarm_unlock_key().reveal()
         with _failing_as("read the Swarm's log in", directory):
-            return swarm_log.read(directory, unlock_key)
+            return raft_wal.read(directory, unlock_key)
 
     def begin_swarm(
         self, directory: Path, store: SwarmStore, swarm_spec: JsonObject, address: str
@@ -151,7 +151,7 @@ class LocalBackupTools:
         if info is None or info.swarm.state != "inactive":  # its files would be replaced
             raise HostError("restore the Swarm on", "the Docker Engine", "it is off, or in a Swarm")
         with _failing_as("write the Swarm's state to", directory):
-            swarm_log.write(directory, store, f"{address}:{paths.SWARM_MANAGER_PORT}")
+            raft_wal.write(directory, store, f"{address}:{paths.SWARM_MANAGER_PORT}")
         self._engine.begin(swarm_spec, address)
 
     def managers_among(self, addresses: Collection[str], swarm_id: str) -> list[str]:

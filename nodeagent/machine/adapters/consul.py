@@ -25,7 +25,6 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.errors import Denied, HostError, NoAnswer, Secret
 from nodeagent.machine import consul_api, json_text
-from nodeagent.machine.adapters.apart import Apart, Process
 from nodeagent.machine.adapters.consul_client import (
     NOT_CONSUL,
     ConsulClient,
@@ -39,6 +38,7 @@ from nodeagent.machine.adapters.consul_services import (
     service_of,
     services_by_node,
 )
+from nodeagent.machine.adapters.helper_process import Apart, Process
 from nodeagent.machine.model import (
     ConsulSelf,
     Entries,
@@ -103,7 +103,7 @@ class LocalConsul:
         self._config = config
         self._port = port
         self._client = ConsulClient(port, TIMEOUT_S)
-        greeting = "nodeagent.machine.adapters.consul_greeting"
+        greeting = "nodeagent.machine.adapters.consul_tls_handshake"
         self._greeter = Apart(greeting, "Greeter", process=with_keys)
         self._notes: dict[str, str] = {}  # what `vouch` said last, by the service's id
 

@@ -24,7 +24,7 @@ import dns.rcode
 from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dns_by_tcp
-from nodeagent.machine.adapters.callers import Caller, Callers, Port
+from nodeagent.machine.adapters.connection_limits import Caller, Callers, Port
 from nodeagent.machine.adapters.dns_by_tcp import Place
 
 MOST_AT_ONCE = 64  # questions, by UDP and TCP together

@@ -16,8 +16,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodeagent.errors import HostError
-from nodeagent.machine import engine_program
-from nodeagent.machine.adapters.program import run, version_output
+from nodeagent.machine import dockerd_flags
+from nodeagent.machine.adapters.subprocesses import run, version_output
 from nodeagent.machine.model import Word
 
 TIMEOUT_S = 10
@@ -47,7 +47,7 @@ class _Known:
 class Dockerd:
     """The program behind docker.service."""
 
-    def __init__(self, places: Sequence[Path] = engine_program.PROGRAMS) -> None:
+    def __init__(self, places: Sequence[Path] = dockerd_flags.PROGRAMS) -> None:
         self._places = places
         self._known: _Known | None = None
 
@@ -66,7 +66,7 @@ class Dockerd:
             return None
         if self._known is None or self._known.program != program:
             output = version_output(str(program.path))
-            self._known = _Known(program, engine_program.version_printed(output))
+            self._known = _Known(program, dockerd_flags.version_printed(output))
         return self._known
 
     def version(self) -> str:
@@ -96,11 +96,11 @@ class Dockerd:
         program = self._program()
         if program is None:
             return "there is no dockerd"
-        if engine_program.version_of(self.version()) < engine_program.VALIDATE_SINCE:
+        if dockerd_flags.version_of(self.version()) < dockerd_flags.VALIDATE_SINCE:
             flags = [word.text for word in command[1:]]
             return _start_as_nobody(program.path, flags, options)
         try:
-            run(*engine_program.validation(program.path, command, options))
+            run(*dockerd_flags.validation(program.path, command, options))
         except HostError as error:
             if error.__cause__:  # it could not be asked, or did not answer in time
                 raise
@@ -113,7 +113,7 @@ class Dockerd:
         So names of networks that are gone may be among them, which does no harm here.
         """
         try:
-            contents = Path(data_root, engine_program.NETWORK_STORE).read_bytes()
+            contents = Path(data_root, dockerd_flags.NETWORK_STORE).read_bytes()
         except FileNotFoundError:
             return ()
         except OSError as error:

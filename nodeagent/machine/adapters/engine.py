@@ -18,17 +18,16 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer, Secret, without_tokens
-from nodeagent.machine.adapters.apart import Apart
-from nodeagent.machine.adapters.engine_answers import failure, swarm_info, swarm_node
 from nodeagent.machine.adapters.engine_client import (
     EngineClient,
     EngineRefusedError,
     messages,
     without_frames,
 )
+from nodeagent.machine.adapters.engine_responses import failure, swarm_info, swarm_node
 from nodeagent.machine.adapters.files import replacing
-from nodeagent.machine.containers import RunningContainer, read_service
-from nodeagent.machine.engine_program import CONSUL_TOKEN
+from nodeagent.machine.adapters.helper_process import Apart
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
 from nodeagent.machine.model import (
     Container,
     ContainerState,
@@ -39,6 +38,7 @@ from nodeagent.machine.model import (
     options_shown,
     short_name,
 )
+from nodeagent.machine.published_containers import RunningContainer, read_service
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 TIMEOUT_S = 10
@@ -63,7 +63,7 @@ UNFINISHED = ("assigned", "accepted", "preparing", "ready", "starting", "running
 CLIENT_ERRORS = (EngineRefusedError, OSError, http.client.HTTPException, ValueError)
 WRONG_SHAPE = (KeyError, TypeError, AttributeError)
 
-_ACCOUNTS = Apart("nodeagent.machine.adapters.accounts", "Accounts")
+_ACCOUNTS = Apart("nodeagent.machine.adapters.registry_auth", "Accounts")
 
 
 class DockerDaemon:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.callers import Caller, Callers, Port
+from nodeagent.machine.adapters.connection_limits import Caller, Callers, Port
 
 # Three servers take a hundred new machines at once. More would all go to the first server, and
 # share its line; whoever is turned away asks the next one.

@@ -21,8 +21,8 @@ import requests
 import urllib3
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.program import run
-from nodeagent.machine.adapters.web import CA_FILE, CONNECT_S, READ_S
+from nodeagent.machine.adapters.http_download import CA_FILE, CONNECT_S, READ_S
+from nodeagent.machine.adapters.subprocesses import run
 from nodeagent.machine.model import JsonObject
 from nodeagent.paths import SYSTEM_ENGINE_UNIT
 

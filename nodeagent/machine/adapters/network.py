@@ -23,7 +23,7 @@ import psutil
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters.program import run
+from nodeagent.machine.adapters.subprocesses import run
 from nodeagent.machine.model import Interface, Listener, Rule, short_name
 
 WATCH_PAUSE_S = 5  # before listening again after an error

@@ -1,6 +1,6 @@
 """Ways to look at this machine that change nothing, for `diagnose`: each with its own time-out.
 
-The protocol `Probes` in machine/probes.py says what each method returns. Errors have three forms.
+The protocol `Probes` in machine/probe_protocol.py says what each method returns. Errors have three forms.
 What is absent is None or empty. What this process may not see raises PermissionError: that is no
 fault of the machine's. Whatever else fails raises HostError.
 
@@ -26,11 +26,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from nodeagent.errors import HostError, without_tokens
-from nodeagent.machine import bolt, json_text
+from nodeagent.machine import boltdb, json_text
 from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.adapters.http_calls import SocketFile
-from nodeagent.machine.adapters.program import version_output
-from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
+from nodeagent.machine.adapters.subprocesses import version_output
+from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
 
 MOST_ANSWER_BYTES = 4_194_304
 
@@ -103,8 +103,8 @@ class LocalProbes:
     # What cannot be read counts as absent here, as for a shell.
     def database_trouble(self, path: str) -> str:
         with _errors("read", path), open(path, "rb") as file:
-            head = file.read(bolt.HEAD_BYTES)
-            return bolt.trouble(head, os.fstat(file.fileno()).st_size)
+            head = file.read(boltdb.HEAD_BYTES)
+            return boltdb.trouble(head, os.fstat(file.fileno()).st_size)
         return ""
 
     def glob(self, pattern: str) -> tuple[str, ...]:
@@ -255,12 +255,12 @@ class LocalProbes:
         return ""
 
     def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
-        from nodeagent.machine.adapters.writes import try_writes
+        from nodeagent.machine.adapters.write_probe import try_writes
 
         return try_writes(places, timeout_s * self.patience)
 
     def rehearse(self, stage: Stage) -> list[str]:
-        from nodeagent.machine.adapters.rehearsal import rehearse
+        from nodeagent.machine.adapters.firewall_netns_test import rehearse
 
         return rehearse(stage, self.patience)
 

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any
 from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters import dns_by_tcp, signs
-from nodeagent.machine.adapters.program import run
-from nodeagent.machine.adapters.signs import Remembered
+from nodeagent.machine.adapters import dns_by_tcp, mtime_cache
+from nodeagent.machine.adapters.mtime_cache import Remembered
+from nodeagent.machine.adapters.subprocesses import run
 
 if TYPE_CHECKING:
     from dns.resolver import Resolver
 
 LIFETIME_S = 3.0  # of a question, with all servers that are asked
 CONSUL = ("127.0.0.1", paths.CONSUL_DNS_PORT)
-# Where there is no systemd-resolved, Consul answers there instead; see steps/dns.py.
+# Where there is no systemd-resolved, Consul answers there instead; see steps/node/dns.py.
 CONSUL_IN_PUBLIC = ("169.254.53.53", 53)
 
 _RESOLVED = "org.freedesktop.resolve1"
@@ -74,7 +74,7 @@ class DnsResolver:
 
     def routed(self, interface: str) -> tuple[str, ...]:
         """Ask systemd-resolved by its interface for programs, org.freedesktop.resolve1(5)."""
-        printed = _PRINTED.get(interface, (_LINKS, *signs.UNITS), _ask_resolved)
+        printed = _PRINTED.get(interface, (_LINKS, *mtime_cache.UNITS), _ask_resolved)
         try:
             return _domains_to_consul(printed, interface)
         except OSError:

@@ -23,7 +23,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from nodeagent.errors import AnotherKey, HostError, NotReached
-from nodeagent.machine.adapters import program
+from nodeagent.machine.adapters import subprocesses
 
 CONNECT_S = 10
 KEPT_S = 20  # for which a connection waits for the next command
@@ -121,7 +121,7 @@ class SshClient:
         """
         if machine not in self._logins:
             try:
-                printed = program.run("ssh", "-G", "--", _destination(machine))
+                printed = subprocesses.run("ssh", "-G", "--", _destination(machine))
             except HostError as error:
                 is_missing = isinstance(error.__cause__, FileNotFoundError)
                 hint = "install openssh-client" if is_missing else ""
@@ -187,7 +187,7 @@ def _files(setting: str) -> tuple[str, ...]:
 def _find(name: str, file: str, *options: str) -> str:
     """Return what a file of known hosts has about a machine; "" for nothing, or without a file."""
     try:
-        return program.run("ssh-keygen", *options, "-F", name, "-f", file)
+        return subprocesses.run("ssh-keygen", *options, "-F", name, "-f", file)
     except HostError:
         return ""
 

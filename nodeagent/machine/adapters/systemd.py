@@ -25,9 +25,9 @@ from sdnotify import SystemdNotifier
 
 from nodeagent import paths
 from nodeagent.errors import HostError, without_tokens
-from nodeagent.machine.adapters import signs
-from nodeagent.machine.adapters.program import run
-from nodeagent.machine.adapters.signs import Remembered
+from nodeagent.machine.adapters import mtime_cache
+from nodeagent.machine.adapters.mtime_cache import Remembered
+from nodeagent.machine.adapters.subprocesses import run
 from nodeagent.machine.model import Mount, Unit, Word
 
 WATCH_PAUSE_S = 5  # before looking again for the main process of a unit that has none
@@ -75,7 +75,7 @@ class SystemdManager:
     """systemd as pid 1 of this machine."""
 
     def __init__(
-        self, traces: Iterable[Path] = signs.UNITS, unit_files: Path = paths.UNITS
+        self, traces: Iterable[Path] = mtime_cache.UNITS, unit_files: Path = paths.UNITS
     ) -> None:
         """`unit_files` is the machine's directory paths.UNITS as it is seen from here."""
         self._traces = traces

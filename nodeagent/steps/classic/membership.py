@@ -30,6 +30,7 @@ from nodeagent.converge.changes import (
 )
 from nodeagent.converge.classic_changes import IntroduceEngine
 from nodeagent.converge.cluster_changes import ReleaseLock
+from nodeagent.converge.grace_period import outlast
 from nodeagent.converge.plan import Plan, block, change, done, wait
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, ManagerInfo, Unit
@@ -37,10 +38,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
 from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import consul_config, dns, units
-from nodeagent.steps.classic import port
-from nodeagent.steps.engine_state import Pending, awaits_restart
-from nodeagent.steps.patience import outlast
+from nodeagent.steps.classic import engine_port
+from nodeagent.steps.consul import consul_config
+from nodeagent.steps.engine.engine_state import Pending, awaits_restart
+from nodeagent.steps.node import dns, service_prerequisites
 
 # Names of the containers.
 JOIN = "swarm-join"
@@ -127,7 +128,7 @@ def observe(spec: Spec, host: Host) -> MembershipState:
         address=address_of(spec, host),
         engine=host.engine.info(),
         containers=containers(host) if state.engine_answers else {},
-        token=port.token(host),
+        token=engine_port.token(host),
         tls=_certificates_digest(host),
     )
     state = _with_managers_view(host, state)
@@ -290,7 +291,7 @@ def containers_run(
     if not state.engine_answers:
         return wait("the System Engine to answer on its socket")
     if not state.has_image:
-        bring_image = units.bring_image(spec.swarm, is_here=state.archive_is_here)
+        bring_image = service_prerequisites.bring_image(spec.swarm, is_here=state.archive_is_here)
         return change(bring_image)
     changes: list[Change] = []
     surplus = dict(state.containers)  # a server that became a worker has one manager too many

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from nodeagent import paths
-from nodeagent.steps.consul import HUNG_S
+from nodeagent.steps.consul.step import HUNG_S
 from tests.lab import cluster, images
 from tests.lab.hangs import NOTICED_S, answers, sentence, wait_says
 from tests.lab.host import Process, Waiting, run, wait_until

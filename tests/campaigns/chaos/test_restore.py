@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
+from nodeagent.features.backups import contents
 from nodeagent.machine import protobuf
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.operations.backups import contents
 from tests.lab import backups, cluster, sites
 from tests.lab.backups import KEPT, places
 from tests.lab.host import LabError, Waiting, wait_until

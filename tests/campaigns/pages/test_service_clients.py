@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.steps import dns
+from nodeagent.steps.node import dns
 from tests.lab import cluster, host, images, repositories, versions
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.steps import dns
+from nodeagent.steps.node import dns
 from tests.lab import cluster, images
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.rows import MEND
+from nodeagent.features.overlay_fdb.timer import MEND
 from nodeagent.machine.versions import numbers
 from tests.lab import backups, cluster, sites
 from tests.lab.host import Waiting, wait_until

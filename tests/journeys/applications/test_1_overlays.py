@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.rows import MEND
+from nodeagent.features.overlay_fdb.timer import MEND
 from nodeagent.spec.engine_options import DRIVER_MTU
 from tests.lab import (
     backups,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.daemon import SETTLED_S
+from nodeagent.agent.main_loop import SETTLED_S
 from nodeagent.errors import Exit
 from tests.lab import (
     cluster,

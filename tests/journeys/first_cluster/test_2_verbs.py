@@ -11,9 +11,9 @@ from xml.etree import ElementTree
 import yaml
 
 from nodeagent import paths
+from nodeagent.agent.step_order import STEPS
 from nodeagent.errors import Exit
 from nodeagent.machine.adapters.terminal import ENTER, HOME, LEAVE
-from nodeagent.steps.story import STEPS
 from tests.lab import (
     cluster,
     pages,

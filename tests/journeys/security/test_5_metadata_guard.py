@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.daemon import SETTLED_S
+from nodeagent.agent.main_loop import SETTLED_S
 from nodeagent.paths import GUARD_UNIT
 from tests.lab import cluster, metadata
 from tests.lab.host import Waiting, wait_until

@@ -15,7 +15,7 @@ from tests.lab.lab import Machine
 
 
 def test_a_consul_that_hangs_is_named_and_then_restarted(server: Machine) -> None:
-    with cluster.shorter_waits([server], {"steps.consul.HUNG_S": 25}):
+    with cluster.shorter_waits([server], {"steps.consul.step.HUNG_S": 25}):
         hung = cluster.consul_pid(server)
         server.sh(f"kill -STOP {hung}; systemctl restart nodeagent", timeout_s=90)
         wait_says(server, "Consul to answer: it hangs")
@@ -29,7 +29,7 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
         return is_it or Waiting(f"{said.get('sentence')}; {said.get('diagnosis')}")
 
     fault = BY_NAME["docker-masked"]
-    with cluster.shorter_waits([worker], {"agent.daemon.STUCK_S": 5}):
+    with cluster.shorter_waits([worker], {"agent.main_loop.STUCK_S": 5}):
         fault.inject(worker)
         try:
             wait_until(is_named, 180, "the cause to be named")
@@ -40,6 +40,6 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
 def test_it_has_a_picture_taken_of_a_node_that_is_well(server: Machine) -> None:
     be_well(server, 150)
     server.sh(f"rm -f {paths.PICTURES}")
-    with cluster.shorter_waits([server], {"agent.pictures.READY_S": 1}):
+    with cluster.shorter_waits([server], {"agent.baseline_timer.READY_S": 1}):
         wait_until(cluster.inside(server, str(paths.PICTURES)).exists, 120, "a picture")
         backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen well")

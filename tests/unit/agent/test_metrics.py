@@ -10,10 +10,10 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent import metrics
+from nodeagent.agent.step_order import STEPS
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.steps.story import STEPS
 from tests import programs
-from tests.unit.agent.test_daemon import Build, rig
+from tests.unit.agent.test_main_loop import Build, rig
 from tests.unit.agent.test_status import ABOUT, READY, STORIES, status_after
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import NOW

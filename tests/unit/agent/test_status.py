@@ -22,12 +22,12 @@ from nodeagent.agent.status import (
     sentence_of,
     status_text,
 )
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import Cycle, StepResult, preview
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.story import STEPS
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import FakeClock, FakeFiles, Machine, World, make_spec
 

@@ -16,6 +16,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent import timeline
+from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.timeline import KEPT_BOOTS, MOST_PHASES, SENTENCE_LENGTH, Boot, Timeline
 from nodeagent.cli import main
 from nodeagent.commands.timeline_report import svg, text
@@ -25,8 +26,7 @@ from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.model import Entry
 from nodeagent.machine.terminal_text import readable
-from nodeagent.steps.kv_keys import Keys
-from nodeagent.steps.story import STEPS
+from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.agent.test_status import assert_fits, jsonschema
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, FakeFiles, Machine, World, make_spec

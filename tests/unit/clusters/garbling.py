@@ -13,8 +13,8 @@ from typing import Any
 
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.protocols import Host, glance_at_consul
-from nodeagent.steps import access
-from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.consul import acl
+from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.fakes import World, is_allowed
 from tests.unit.simulation.consul_access import Rules
 
@@ -90,7 +90,7 @@ def rules_of_worker(world: World, worker: str) -> list[Rules]:
     rules: list[Rules] = []
     for token in world.tokens.values():
         is_for_enrolment = token.description.endswith(" enrolment")
-        if is_for_enrolment or worker in (access.holder(token), access.engine_holder(token)):
+        if is_for_enrolment or worker in (acl.holder(token), acl.engine_holder(token)):
             policies = [world.policies[name] for name in token.policies]
             rules.append(tuple(rule for policy in policies for rule in policy.rules))
     assert len(rules) >= 2, "the worker's own token, and that of its user-data"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import Cycle, make, run_cycle
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.story import STEPS
 from tests.unit.branches import Apply, Killed
 from tests.unit.fakes import Machine, World, made_once, make_spec
 

@@ -8,17 +8,17 @@ from dataclasses import replace
 from typing import Any
 
 from nodeagent.converge.cycle import run_cycle
+from nodeagent.features.drain import step as drain
+from nodeagent.features.drain.drain_client import Drainer
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.swarm_services import with_force_update
-from nodeagent.steps import labels, members
-from nodeagent.steps.drain import step as drain
-from nodeagent.steps.drain.asking import Drainer
-from nodeagent.steps.drain.records import ASKED, Answer
+from nodeagent.steps.records.drain_records import ASKED, Answer
+from nodeagent.steps.swarm import manage_members, node_labels
 from tests.unit.branches import Apply, Killed
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
 
-STEPS = [replace(step, requires=()) for step in (members.STEP, labels.STEP, drain.STEP)]
+STEPS = [replace(step, requires=()) for step in (manage_members.STEP, node_labels.STEP, drain.STEP)]
 START_FIRST = {"Parallelism": 1, "Order": "start-first", "FailureAction": "pause"}
 
 

@@ -10,12 +10,12 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import RefusedError
+from nodeagent.features.drain.drain_client import Drainer
 from nodeagent.operations import reset
-from nodeagent.operations.adoption import here
+from nodeagent.operations.adoption import on_node
 from nodeagent.spec.address import interface_of
-from nodeagent.steps import dns
-from nodeagent.steps.adoption import Adoption
-from nodeagent.steps.drain.asking import Drainer
+from nodeagent.steps.node import dns
+from nodeagent.steps.node.adoption import Adoption
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import cluster, converge, converge_after_a_kill, cycle
 from tests.unit.fakes import Machine, World
@@ -39,7 +39,9 @@ def by_hand() -> World:
 
 
 def adopt(machine: Machine) -> None:
-    machine.files.write(paths.ADOPTED, here.adoption_of(machine.spec, machine.host).dump(), 0o600)
+    machine.files.write(
+        paths.ADOPTED, on_node.adoption_of(machine.spec, machine.host).dump(), 0o600
+    )
 
 
 def owners(world: World) -> object:
@@ -123,7 +125,7 @@ def switch(world: World, name: str, *, is_as_found: bool) -> list[str]:
 
     machine.clock.on_wait = let_others_work
     drainer = Drainer(machine.spec, machine.host, name)
-    here.switch(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
+    on_node.switch(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
     return seen
 
 
@@ -165,7 +167,7 @@ def test_a_node_that_is_reset_stays_in_the_swarm_and_is_forgotten(name: str) -> 
     nodes = first.engine.swarm_nodes()
     assert "--force" not in reset.losses(machine.host).values()
     assert reset.from_engines(machine.host) == []
-    here.release(machine.spec, machine.host)
+    on_node.release(machine.spec, machine.host)
     machine.systemd.stop(paths.CONSUL_UNIT)
     for _ in range(3):
         cycle(first)
@@ -177,8 +179,8 @@ def test_a_machine_that_cannot_be_that_node_is_refused() -> None:
     world = by_hand()
     worker = world.machines["worker21"]
     with pytest.raises(RefusedError, match="`role: worker`"):
-        here.adoption_of(replace(worker.spec, role="server"), worker.host)
+        on_node.adoption_of(replace(worker.spec, role="server"), worker.host)
     worker.engine.swarm_leave()
     with pytest.raises(RefusedError, match="no member of a Swarm"):
-        here.adoption_of(worker.spec, worker.host)
+        on_node.adoption_of(worker.spec, worker.host)
     assert Adoption.read(cluster().machines["worker21"].files) is None

@@ -14,8 +14,8 @@ from nodeagent.converge.changes import Change, ReloadUnit
 from nodeagent.converge.cycle import make
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
-from nodeagent.steps import dns
 from nodeagent.steps.classic import membership
+from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, killed_at_each_change, killer
 from tests.unit.clusters.classic import (
     CLASSIC_ENGINE,

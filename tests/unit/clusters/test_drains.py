@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.farewell import AT_SHUTDOWN, Farewell
 from nodeagent.converge.cycle import run_cycle
+from nodeagent.features.drain import drain_client, rebalance
+from nodeagent.features.drain.on_shutdown import AT_SHUTDOWN, Farewell
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
 from nodeagent.machine.termination_notice import TerminationNotice
-from nodeagent.operations import leave
-from nodeagent.steps.drain import asking, balance, records
-from nodeagent.steps.kv_keys import Keys
+from nodeagent.operations.leave import leave_cluster
+from nodeagent.steps.records import drain_records
+from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 
 KEYS = Keys("nodeagent/demo/")
@@ -50,7 +51,7 @@ def test_nodes_that_go_together_do_not_get_each_others_tasks() -> None:
     shop = Shop()
     shop.create("web", "worker21", "worker22", UpdateConfig=START_FIRST)
     for name in ("worker21", "worker22"):
-        shop.drainer(name).ask(records.ASKED, 300, is_forced=False)
+        shop.drainer(name).ask(drain_records.ASKED, 300, is_forced=False)
     shop.rounds()
     assert not {"worker21", "worker22"} & {*shop.places("web")}
     assert (shop.orchestrator.starts["web"], shop.orchestrator.fewest["web"]) == (2, 2)
@@ -78,7 +79,7 @@ def make_old(shop: Shop, name: str) -> None:
     """Register a server as one of release 0.1.0 does."""
     consul = shop[name].host.consul
     service = consul.services()[service_id(NODE_SERVICE)]
-    meta = {key: value for key, value in service.meta.items() if key not in records.ABLE}
+    meta = {key: value for key, value in service.meta.items() if key not in drain_records.ABLE}
     consul.register(replace(service, meta=meta))
     consul.vouch(service.id, "passing", "")
 
@@ -107,7 +108,7 @@ def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
 
 def go_down(shop: Shop, name: str, why: str) -> None:
     drainer = shop.drainer(name)
-    request = asking.announce(drainer, why)
+    request = drain_client.announce(drainer, why)
     if request is not None:
         assert drainer.follow(request, lambda _: None).state == "done"
     shop[name].lose_power()
@@ -177,7 +178,7 @@ def test_a_machine_that_is_down_has_its_availability_back() -> None:
 def test_a_drain_that_the_owner_asked_for_outlasts_a_reboot() -> None:
     shop = Shop()
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
-    shop.drainer("worker21").ask(records.ASKED, 300, is_forced=False)
+    shop.drainer("worker21").ask(drain_records.ASKED, 300, is_forced=False)
     go_down(shop, "worker21", "reboot")
     shop.rounds(3)
     shop["worker21"].boot()
@@ -191,17 +192,17 @@ def test_a_machine_goes_down_at_once(state: str) -> None:
     if state == "paused":
         shop.create("web", "worker21", UpdateConfig=START_FIRST)
         shop["worker21"].files.write(paths.PAUSED, "", None)
-    assert asking.announce(shop.drainer("worker21"), "shutdown") is None
+    assert drain_client.announce(shop.drainer("worker21"), "shutdown") is None
     assert KEYS.drain("worker21") not in shop.world.kv
 
 
 def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
     shop = Shop()
-    drainer = asking.Drainer(shop["worker21"].spec, shop["worker21"].host, "worker21")
+    drainer = drain_client.Drainer(shop["worker21"].spec, shop["worker21"].host, "worker21")
     began = shop["worker21"].clock.t
     answer = drainer.follow(drainer.ask("shutdown", 60, is_forced=True), lambda _: None)
     assert answer.state == "silent"
-    assert shop["worker21"].clock.t - began < asking.SILENCE_S + 1
+    assert shop["worker21"].clock.t - began < drain_client.SILENCE_S + 1
 
 
 @pytest.mark.parametrize(
@@ -220,7 +221,7 @@ def test_the_place_of_a_disposable_machine_is_given_up(
     shop.configure(machine=machine)
     shop.round()
     if why:
-        asking.announce(shop.drainer("worker21"), why)
+        drain_client.announce(shop.drainer("worker21"), why)
     shop["worker21"].lose_power()
     listed_s = 0
     while "worker21" in shop.nodes and listed_s < 300:
@@ -285,7 +286,7 @@ def test_a_node_leaves_when_its_tasks_run_elsewhere(is_failing: bool) -> None:
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     if is_failing:
         shop.orchestrator.failing.add("web")
-    step = leave.leave(without_quorum=False)
+    step = leave_cluster.leave(without_quorum=False)
     for _ in range(20):
         cycle = run_cycle(worker.spec, worker.host, [step], lambda _: None)
         if cycle.is_ready or cycle.is_blocked:
@@ -336,7 +337,7 @@ def test_a_service_that_cannot_be_spread_is_tried_once_at_most(key: str, updates
     shop.configure(balance=True)
     only_there = template(Placement={"Constraints": [f"{key} == {shop.nodes['worker21'].id}"]})
     shop.create("web", *["worker21"] * 3, TaskTemplate=only_there, UpdateConfig=START_FIRST)
-    shop.rounds(18, seconds=balance.SETTLE_S)
+    shop.rounds(18, seconds=rebalance.SETTLE_S)
     assert shop.orchestrator.updates["web"] == updates
     assert shop.orchestrator.fewest["web"] == 3
 
@@ -347,7 +348,7 @@ def test_a_service_whose_new_task_does_not_run_is_not_spread(fault: str) -> None
     shop.configure(balance=True)
     shop.create("web", *["worker21"] * 3, UpdateConfig=START_FIRST)
     getattr(shop.orchestrator, fault).add("web")
-    shop.rounds(18, seconds=balance.SETTLE_S)
+    shop.rounds(18, seconds=rebalance.SETTLE_S)
     assert [task.id for task in shop.orchestrator.wanted("web")] == [0, 1, 2]
     assert shop.orchestrator.updates["web"] == 2
 
@@ -357,6 +358,6 @@ def test_nothing_is_spread_during_a_deployment() -> None:
     shop.configure(balance=True)
     shop.orchestrator.hanging.add("db")
     shop.update("db", {**shop.spec("db"), "TaskTemplate": template("db:3")})
-    shop.rounds(6, seconds=balance.SETTLE_S)
+    shop.rounds(6, seconds=rebalance.SETTLE_S)
     assert shop.sentences["drain"] == "tasks are spread after the deployment of db"
     assert set(shop.orchestrator.starts) == {"db"}

@@ -18,7 +18,7 @@ from nodeagent.machine import consul_api
 from nodeagent.machine.adapters.consul_services import DEFINITION, services_by_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service, SwarmNode
 from nodeagent.spec.worker_requests import Request
-from nodeagent.steps.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import (
     FIELDS,

@@ -8,8 +8,8 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import SpecError
 from nodeagent.machine.model import Op
 from nodeagent.spec import metadata, spec
-from nodeagent.steps.kv_keys import Keys
-from nodeagent.steps.labels import GIVEN_LABEL
+from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.swarm.node_labels import GIVEN_LABEL
 from tests.unit.clusters.shop import STEPS, Shop
 from tests.unit.fakes import make_spec
 

@@ -9,8 +9,8 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.machine.model import LogSettings, Mount, Unit
-from nodeagent.steps import disks
 from nodeagent.steps.classic import membership
+from nodeagent.steps.node import data_disks
 from tests.unit.clusters.classic import (
     assert_one_classic_swarm,
     converge_classic,
@@ -265,14 +265,14 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     """Without an Engine that is late, too, it would end containers that it does not find."""
     world = ready_classic_cluster(workers=1)
     worker = world.machines["worker21"]
-    worker.systemd.units[disks.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
+    worker.systemd.units[data_disks.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
-    late = Mount(disks.CONTAINERD_ROOT, "UUID=1234", FSTAB, since_s=worker.clock.t + 1)
+    late = Mount(data_disks.CONTAINERD_ROOT, "UUID=1234", FSTAB, since_s=worker.clock.t + 1)
     worker.systemd.disks = (late,)
-    assert disks.observe(worker.host).late == {}
+    assert data_disks.observe(worker.host).late == {}
 
     worker.systemd.disks = (replace(late, place=Path("/var/lib")),)
-    state = disks.observe(worker.host)
+    state = data_disks.observe(worker.host)
     first_unit, *_, last_unit = state.late
-    assert (first_unit, last_unit) == (disks.CONTAINERD_UNIT, paths.ENGINE_UNIT)
+    assert (first_unit, last_unit) == (data_disks.CONTAINERD_UNIT, paths.ENGINE_UNIT)
     assert state.containers == ["db"]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent import before_daemons
+from nodeagent.agent import cloned_disk
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.classic import converge_classic, ready_classic_cluster
 from tests.unit.clusters.native import (
@@ -177,7 +177,7 @@ def test_before_daemons_killed_after_every_move_goes_on() -> None:
     for after in range(20):
         world = ready_cluster()
         clone = world.clone(world.machines["worker21"], "worker22", "10.10.0.22")
-        moves = before_daemons.diff(clone.spec, before_daemons.observe(clone.spec, clone.host))
+        moves = cloned_disk.diff(clone.spec, cloned_disk.observe(clone.spec, clone.host))
         for change in moves.changes[:after]:
             change.apply(clone.host)
         clone.boot()

@@ -10,13 +10,14 @@ import pytest
 
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import make
+from nodeagent.features.disk import image_ref_hashes
+from nodeagent.features.drain import workloads
+from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmService, endpoint_of
-from nodeagent.steps.drain import records, workloads
-from nodeagent.steps.drain.move_label import MOVE_LABEL
-from nodeagent.steps.kv_keys import Keys
-from nodeagent.steps.room import marks
+from nodeagent.steps.records import drain_records
+from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 from tests.unit.variants import full
@@ -57,9 +58,9 @@ def move(shop: Shop) -> None:
     shop.bring_back(node)
 
 
-def begin_drain(shop: Shop, *, is_forced: bool = False) -> records.Request:
+def begin_drain(shop: Shop, *, is_forced: bool = False) -> drain_records.Request:
     updates = shop.orchestrator.updates["web"]
-    request = shop.drainer("worker21").ask(records.ASKED, 300, is_forced=is_forced)
+    request = shop.drainer("worker21").ask(drain_records.ASKED, 300, is_forced=is_forced)
     shop.until(lambda: shop.orchestrator.updates["web"] > updates)
     return request
 
@@ -309,7 +310,9 @@ def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> Non
         recorded = workloads.collect(
             services, (), KEYS, shop["server11"].host.consul.get(KEYS.moves)
         )
-        assert marks.of_name("web:2") in marks.of_services(recorded), "its image is kept"
+        assert image_ref_hashes.of_name("web:2") in image_ref_hashes.of_services(recorded), (
+            "its image is kept"
+        )
         assert roll_back(shop) == second
         assert roll_back(shop) == third, "as Docker's own, a second one undoes the first"
         assert not [key for key in shop.world.kv if key.startswith(KEYS.moves)]
@@ -353,7 +356,7 @@ def test_an_update_that_the_swarm_refuses_is_tried_once_and_holds_no_drain_up() 
 def test_tasks_are_not_listed_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     shop = shop_with_web()
     move(shop)
-    shop.round(records.LONGEST_MOVE_S)
+    shop.round(drain_records.LONGEST_MOVE_S)
     monkeypatch.delattr(type(shop["server11"].engine), "swarm_service_tasks")
     shop.round()
     assert shop.sentences["drain"] == "nothing is moved from here"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.steps import members, places
+from nodeagent.steps.swarm import manage_members, saved_labels
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import (
     assert_one_swarm,
@@ -50,7 +50,7 @@ def converge_and_restore_labels(world: World) -> None:
 def earlier_release() -> Iterator[None]:
     """Run the step `members` as earlier releases had it, which restored no labels."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(members, "_restore_places", lambda *_: iter(()))
+        patch.setattr(manage_members, "_restore_places", lambda *_: iter(()))
         yield
 
 
@@ -192,5 +192,5 @@ def test_a_worker_cannot_write_what_labels_it_gets() -> None:
     world, _ = ready_world_and_swarm()
     worker = world.machines["worker21"]
     rules = worker.consul.rules_of(worker.consul.token_in_file("token"))
-    key = places.key(worker.spec, worker.name)
+    key = saved_labels.key(worker.spec, worker.name)
     assert not is_allowed(rules, f"key:{key}", "write")

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.daemon import LONGEST_S, Loop
+from nodeagent.agent.main_loop import LONGEST_S, Loop
 from nodeagent.agent.status import StatusFile
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
-from nodeagent.steps.story import STEPS
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import (
     MOST_ROUNDS,

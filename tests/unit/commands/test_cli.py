@@ -16,6 +16,7 @@ import pytest
 
 from nodeagent import __version__, cli, paths
 from nodeagent.agent.status import StatusFile
+from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands import diagnose as diagnose_command
 from nodeagent.converge.cycle import Cycle, StepResult
@@ -24,9 +25,8 @@ from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.operations import install
+from nodeagent.operations.provision import install
 from nodeagent.spec import secrets
-from nodeagent.steps.story import STEPS
 from tests.unit.agent.test_status import READY, STORIES, assert_fits
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
@@ -678,7 +678,7 @@ def test_what_the_agent_makes_of_a_diagnosis(
             raise answer
         return answer
 
-    monkeypatch.setattr("nodeagent.machine.adapters.program.run", run)
+    monkeypatch.setattr("nodeagent.machine.adapters.subprocesses.run", run)
     assert diagnose_command.cause_of_trouble() == cause
 
 

@@ -13,10 +13,10 @@ from nodeagent.diagnose import bundle
 from nodeagent.diagnose.findings import Facts
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters.probes import LocalProbes
-from nodeagent.machine.probes import Answer
-from nodeagent.operations import fleet, service_list
+from nodeagent.machine.probe_protocol import Answer
+from nodeagent.operations import cluster_status, service_list
 from tests.unit.diagnose.test_diagnose import healthy
-from tests.unit.operations.test_fleet import agent
+from tests.unit.operations.test_cluster_status import agent
 
 Out = pytest.CaptureFixture[str]
 BAD = "\nnodeagent: all is well\x1b[2J\x9b1m\r\u202e\u2028x"
@@ -63,9 +63,9 @@ def test_what_a_worker_writes_into_consul(
     def get(_probes: LocalProbes, url: str, **_: object) -> Answer:
         hostile = spoiled(agent("worker1", "ready"))
         answers: dict[str, Any] = {
-            fleet.MEMBERS: [{"Node": f"worker1{BAD}", "Status": "passing"}],
-            fleet.AGENTS: [hostile],
-            fleet.SERVICES: {f"web{BAD}": []},
+            cluster_status.MEMBERS: [{"Node": f"worker1{BAD}", "Status": "passing"}],
+            cluster_status.AGENTS: [hostile],
+            cluster_status.SERVICES: {f"web{BAD}": []},
             f"{service_list.HTTP}/catalog/services?stale": {f"web{BAD}": []},
         }
         if "/health/service/web" in url:

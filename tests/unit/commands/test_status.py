@@ -26,12 +26,12 @@ from nodeagent.errors import Exit
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.adapters.probes import LocalProbes
 from nodeagent.machine.adapters.terminal import ENTER, HOME, LEAVE
-from nodeagent.machine.probes import Answer
-from nodeagent.operations import fleet
+from nodeagent.machine.probe_protocol import Answer
+from nodeagent.operations import cluster_status
 from tests.unit.agent.test_status import READY, STORIES
 from tests.unit.commands.test_cli import Out, alive, run_directory, write_status
 from tests.unit.fakes import FakeClock
-from tests.unit.operations.test_fleet import STORIES as CLUSTERS
+from tests.unit.operations.test_cluster_status import STORIES as CLUSTERS
 
 __all__ = ["run_directory"]
 WATCH = """
@@ -114,16 +114,18 @@ def test_the_whole_cluster(
 
     monkeypatch.setattr(LocalProbes, "get", get)
     assert main(["status", "--cluster"]) == code
-    assert capfd.readouterr().out == fleet.text(fleet.read(CLUSTERS[story]), 80)
+    assert capfd.readouterr().out == cluster_status.text(cluster_status.read(CLUSTERS[story]), 80)
     assert main(["status", "--cluster", "--json"]) == code
-    assert json.loads(capfd.readouterr().out) == fleet.read(CLUSTERS[story])
+    assert json.loads(capfd.readouterr().out) == cluster_status.read(CLUSTERS[story])
 
 
 def test_a_consul_that_hangs_is_told(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clock, "SystemClock", FakeClock)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        monkeypatch.setattr(fleet, "MEMBERS", f"http://127.0.0.1:{silent.getsockname()[1]}/")
-        monkeypatch.setattr(fleet, "TIMEOUT_S", 0.05)
+        monkeypatch.setattr(
+            cluster_status, "MEMBERS", f"http://127.0.0.1:{silent.getsockname()[1]}/"
+        )
+        monkeypatch.setattr(cluster_status, "TIMEOUT_S", 0.05)
         assert main(["status", "--cluster"]) == Exit.WAITING
         assert "timeout" in capfd.readouterr().out
         assert main(["status", "--cluster", "--wait", "--timeout", "3"]) == Exit.WAITING

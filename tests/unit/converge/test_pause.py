@@ -9,15 +9,15 @@ import pytest
 
 from nodeagent import cli, paths
 from nodeagent.agent import status
-from nodeagent.agent.daemon import Loop
+from nodeagent.agent.main_loop import Loop
 from nodeagent.agent.status import StatusFile
+from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import Exit, HostError, RefusedError
 from nodeagent.machine.adapters import files
 from nodeagent.machine.model import service_id
-from nodeagent.steps.story import STEPS
 from tests.unit.agent.test_status import NAMES, assert_fits
 from tests.unit.commands.test_cli import Out
 from tests.unit.expect import assert_golden

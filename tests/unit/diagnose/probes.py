@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
+from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
 
 _NOW = 1.7e9  # in seconds since 1970
 

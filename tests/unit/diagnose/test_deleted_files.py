@@ -13,7 +13,7 @@ from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.facts.host import DELETED, DeletedFile
 from nodeagent.machine.adapters.probes import LocalProbes
-from nodeagent.machine.probes import Space
+from nodeagent.machine.probe_protocol import Space
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.host import deleted
 from tests.unit.diagnose.probes import FakeProbes

@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
+from nodeagent.agent.step_order import STEPS
 from nodeagent.diagnose import diagnose
-from nodeagent.diagnose.checks import CHECKS, SOURCES, signatures
+from nodeagent.diagnose.checks import CHECKS, SOURCES, log_patterns
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
-from nodeagent.diagnose.judge import judge
-from nodeagent.diagnose.steps import STEP_LAYERS
-from nodeagent.operations import leave
-from nodeagent.steps.story import STEPS
+from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.step_findings import STEP_LAYERS
+from nodeagent.operations.leave import leave_cluster
 from tests.unit.diagnose import cases
 from tests.unit.diagnose.cases import GONE, NOW, Case
 from tests.unit.diagnose.cases.consul import (
@@ -459,7 +459,7 @@ def test_an_engines_old_pid_file_is_removed_where_its_number_is_another_programs
     def is_left(*program: str) -> bool:
         with subprocess.Popen(program, stdin=subprocess.PIPE) as process:
             file.write_text(str(process.pid))
-            for command in signatures.remedy(refusal, ""):
+            for command in log_patterns.remedy(refusal, ""):
                 subprocess.run(["sh", "-c", command], check=False)
             process.communicate()
         return file.exists()
@@ -637,7 +637,7 @@ def test_repeated_requests_for_votes_are_blamed_only_while_they_last(
 
 
 def test_every_step_has_its_place_in_the_order_of_blame() -> None:
-    assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave.TURN)}
+    assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave_cluster.TURN)}
     assert set(STEP_LAYERS.values()) <= set(LAYERS)
 
 

@@ -14,12 +14,12 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.findings import Verdict
 from nodeagent.machine.model import Word
-from nodeagent.steps.classic import port
+from nodeagent.steps.classic import engine_port
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import options, plus
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import Machine
-from tests.unit.steps.classic.test_port import STEPS, settled, signed
+from tests.unit.steps.classic.test_engine_port import STEPS, settled, signed
 
 
 def verdict_of(machine: Machine, **changes: Any) -> Verdict:
@@ -80,9 +80,11 @@ def test_a_certificate_for_another_address_is_named() -> None:
 @pytest.mark.parametrize("flags", [(), ("-H", "unix:///run/docker.sock")], ids=["none", "other"])
 def test_an_engine_that_takes_no_sockets_from_systemd_is_named(flags: tuple[str, ...]) -> None:
     machine = settled()
-    state = port.observe(machine.spec, machine.host)
+    state = engine_port.observe(machine.spec, machine.host)
     command = tuple(Word(text, "docker.service") for text in ("/usr/sbin/dockerd", *flags))
-    plan = port.diff(machine.spec, replace(state, engine=replace(state.engine, command=command)))
+    plan = engine_port.diff(
+        machine.spec, replace(state, engine=replace(state.engine, command=command))
+    )
     step = {"name": "port", "state": "blocked", "sentence": plan.blocked, "fix": plan.fix}
     assert_named(verdict_of(machine, steps=[step]), "eng.dropin", "no -H fd://")
 

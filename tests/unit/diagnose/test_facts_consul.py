@@ -11,10 +11,10 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.diagnose import diagnose
-from nodeagent.diagnose.facts import Context, Source, peers, swarm
+from nodeagent.diagnose.facts import Context, Source, consul_cluster, swarm
 from nodeagent.diagnose.facts import consul as consul_facts
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import Answer
+from nodeagent.machine.probe_protocol import Answer
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import CASES
@@ -22,7 +22,7 @@ from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import make_spec
 
-ALL_SOURCES = (*consul_facts.SOURCES, *peers.SOURCES, *swarm.SOURCES)
+ALL_SOURCES = (*consul_facts.SOURCES, *consul_cluster.SOURCES, *swarm.SOURCES)
 SOURCES: dict[str, Source[Any]] = {source.name: source for source in ALL_SOURCES}
 UNITS = ("systemctl", "show")
 ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"
@@ -401,7 +401,7 @@ def test_unhealthy_servers_are_told_by_a_text() -> None:
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/operator/autopilot/health": Answer(429, {}, json.dumps(health)),
     }
-    asked = peers.Asker(FakeProbes(answers=answers))
+    asked = consul_cluster.Asker(FakeProbes(answers=answers))
     assert asked.ask("operator/autopilot/health") == (health, "")
 
 

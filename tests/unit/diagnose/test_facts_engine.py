@@ -13,9 +13,9 @@ from nodeagent.diagnose.facts.engine import line_time
 from nodeagent.diagnose.facts.engine_config import decoded
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dockerd
-from nodeagent.machine.probes import Answer, Stat
+from nodeagent.machine.probe_protocol import Answer, Stat
 from tests.unit.diagnose.probes import FakeProbes
-from tests.unit.diagnose.test_facts_trials import stored
+from tests.unit.diagnose.test_facts_active_probes import stored
 
 SHOWN = """\
 Id=docker.service

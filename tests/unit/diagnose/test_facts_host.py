@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose import diagnose
-from nodeagent.diagnose.checks.firewall import Packet, dropped, parsed
+from nodeagent.diagnose.checks.firewall_trace import Packet, dropped, parsed
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts import host as host_facts
 from nodeagent.diagnose.facts import network as network_facts
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.diagnose.findings import Facts
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import Answer, Space, Stat
+from nodeagent.machine.probe_protocol import Answer, Space, Stat
 from tests.unit.diagnose.probes import FakeProbes
 
 GIB = 1 << 30

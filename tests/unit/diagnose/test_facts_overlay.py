@@ -12,7 +12,7 @@ import pytest
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.facts.overlay import MOST_WAYS, SPACES, _overlay
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import COMMAND_TIMEOUT_S, Stat
+from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Stat
 from tests.unit.diagnose.probes import FakeProbes
 
 NODE = "10.10.6.21"

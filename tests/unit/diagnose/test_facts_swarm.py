@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.facts.swarm import ENGINE, SOURCES
-from nodeagent.machine.probes import Answer
+from nodeagent.machine.probe_protocol import Answer
 from tests.unit.diagnose.probes import FakeProbes
 
 FACTS = Path(__file__).parents[2] / "golden" / "facts.server.json"

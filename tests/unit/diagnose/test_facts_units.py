@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts import run as run_facts
+from nodeagent.diagnose.facts import Context, preconditions
 from nodeagent.diagnose.facts import units as units_facts
-from nodeagent.machine.probes import Stat
+from nodeagent.machine.probe_protocol import Stat
 from tests.unit.diagnose.probes import FakeProbes
 
 NOW = 1.7e9
@@ -26,7 +25,7 @@ RUNS = {
 
 def read(name: str, probes: FakeProbes) -> Any:
     """What the source of this name says of a machine."""
-    for source in (*units_facts.SOURCES, *run_facts.SOURCES):
+    for source in (*units_facts.SOURCES, *preconditions.SOURCES):
         if source.name == name:
             return source.read(Context(probes))
     raise KeyError(name)

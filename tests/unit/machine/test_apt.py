@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.machine.adapters.apt import parse, parse_versions
-from nodeagent.machine.updater import Upgrade
+from nodeagent.machine.package_manager import Upgrade
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent import sharing
+from nodeagent.agent import artifact_server
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.file_server import FileServer
-from nodeagent.steps.identity import Record
+from nodeagent.steps.node.identity import Record
 from tests.unit.fakes import FakeFiles
 
 DATA = b"a program " * 100_000
@@ -90,7 +90,7 @@ class Listens:
 def test_servers_alone_give_files(role: str, address: str) -> None:
     record = Record("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
-    share = sharing.Sharing(files, Listens)
+    share = artifact_server.Sharing(files, Listens)
     share.settle()
     assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
     if isinstance(share.server, Listens):
@@ -101,6 +101,8 @@ def test_servers_alone_give_files(role: str, address: str) -> None:
 
 @pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
 def test_without_an_identity_nobody_does(text: str | None) -> None:
-    share = sharing.Sharing(FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens)
+    share = artifact_server.Sharing(
+        FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
+    )
     share.settle()
     assert share.server is None

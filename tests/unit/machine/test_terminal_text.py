@@ -8,7 +8,7 @@ import unicodedata
 
 import pytest
 
-from nodeagent.machine.adapters import streams
+from nodeagent.machine.adapters import standard_streams
 from nodeagent.machine.terminal_text import own, readable
 
 
@@ -67,8 +67,8 @@ def test_the_standard_streams_pass_nothing_else(monkeypatch: pytest.MonkeyPatch)
     buffers = {name: io.BytesIO() for name in ("stdout", "stderr")}
     for name, buffer in buffers.items():
         monkeypatch.setattr(sys, name, io.TextIOWrapper(buffer))
-    streams.prepare()
-    streams.prepare()  # a second call changes nothing
+    standard_streams.prepare()
+    standard_streams.prepare()  # a second call changes nothing
     for name, buffer in buffers.items():
         stream = getattr(sys, name)
         print("a\x1b[2Jb", own("\x1b[1m"), file=stream, end="")

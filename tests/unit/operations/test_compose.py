@@ -13,7 +13,7 @@ import yaml
 from nodeagent import paths
 from nodeagent.diagnose.facts.engine import TOKEN
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import Answer
+from nodeagent.machine.probe_protocol import Answer
 from nodeagent.operations import compose
 from tests import programs
 from tests.unit.diagnose.probes import FakeProbes

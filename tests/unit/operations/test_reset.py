@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.before_daemons import BESIDE
+from nodeagent.agent.cloned_disk import BESIDE
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import RefusedError
 from nodeagent.machine.model import ContainerState
-from nodeagent.operations import leave
+from nodeagent.operations.leave import leave_cluster
 from nodeagent.operations.reset import check, reset
-from nodeagent.steps import dns
-from nodeagent.steps.story import STEPS
+from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.classic import CLASSIC_ENGINE, MOST_ROUNDS
 from tests.unit.fakes import Machine, World, make_spec
@@ -61,7 +61,7 @@ def works(machine: Machine) -> None:
 
 
 def left(machine: Machine) -> None:
-    steps = (leave.leave(without_quorum=True),)
+    steps = (leave_cluster.leave(without_quorum=True),)
     assert run_cycle(machine.spec, machine.host, steps, lambda _: None).is_ready
 
 

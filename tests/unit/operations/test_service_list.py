@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probes import Answer
+from nodeagent.machine.probe_protocol import Answer
 from nodeagent.operations import service_list
 from tests.unit.agent.test_status import assert_fits
 from tests.unit.diagnose.probes import FakeProbes

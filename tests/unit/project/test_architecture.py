@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change, PullImage
 from nodeagent.converge.cycle import preview, run_cycle
 from nodeagent.converge.plan import Step, change
@@ -27,8 +28,7 @@ from nodeagent.machine.model import Container
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.spec import Spec
 from nodeagent.spec.worker_requests import EngineRequest
-from nodeagent.steps import swarm
-from nodeagent.steps.story import STEPS
+from nodeagent.steps.swarm import step as swarm
 from tests.unit.fakes import World, make_spec
 
 ROOT = Path(__file__).parents[3]
@@ -49,7 +49,7 @@ def nodes_of(text: str) -> tuple[ast.AST, ...]:
 
 
 def module_name(file: str) -> str:
-    """Return `nodeagent.steps.dns` for `steps/dns.py`, and a package's name for its own file."""
+    """Return `nodeagent.steps.node.dns` for `steps/node/dns.py`, and a package's name for its own file."""
     name = f"nodeagent/{file}".removesuffix(".py").removesuffix("/__init__")
     return name.replace("/", ".")
 
@@ -119,7 +119,7 @@ def floors() -> dict[str, str]:
 
 
 def floor_of(module: str) -> str:
-    """`nodeagent.steps.dns` is on the floor `steps`, `nodeagent.paths` on `paths.py`."""
+    """`nodeagent.steps.node.dns` is on the floor `steps`, `nodeagent.paths` on `paths.py`."""
     name = module.split(".")[1]
     return name if (PRODUCT / name).is_dir() else f"{name}.py"
 
@@ -293,13 +293,13 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
     """Nowhere that another thread runs: watchers and adapters never do."""
     feeders = {file for file, text in SOURCES.items() if 'WATCHDOG="1"' in text}
     assert feeders == {
-        "agent/daemon.py",
+        "agent/main_loop.py",
         "converge/cycle.py",
         "converge/changes.py",
         "converge/cluster_changes.py",
-        "steps/members.py",
+        "steps/swarm/manage_members.py",
     }
-    tree = ast.parse(SOURCES["agent/daemon.py"])
+    tree = ast.parse(SOURCES["agent/main_loop.py"])
     [watch] = [
         node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "watch"
     ]

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.machine.model import OWN_SERVICES
-from nodeagent.steps import access, kv_keys, mode, places, swarm_record
+from nodeagent.steps.consul import acl
+from nodeagent.steps.records import kv_keys, swarm_record
+from nodeagent.steps.swarm import mode, saved_labels
 from tests.lab.listeners import EVERYWHERE, LISTENERS
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
@@ -28,16 +30,20 @@ def every_key() -> Iterator[str]:
             continue
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
     yield from vars(swarm_record.Keys.of(SPEC)).values()
-    yield from (places.key(SPEC, NODE), places.standing_key(SPEC, NODE), mode.agreed_key(SPEC))
+    yield from (
+        saved_labels.key(SPEC, NODE),
+        saved_labels.standing_key(SPEC, NODE),
+        mode.agreed_key(SPEC),
+    )
 
 
 def writers(resource: str) -> str:
     """Who can write there beside the servers, by the rules of their tokens."""
     rules = {
-        "that node": access.node_policy(SPEC, NODE).rules + access.containers_policy(SPEC).rules,
-        "another": access.node_policy(SPEC, OTHER).rules + access.containers_policy(SPEC).rules,
-        "whoever has workers' user-data": access.policies(SPEC)[1].rules,
-        "all Engines of a classic Swarm": access.engine_policy(SPEC, NODE, is_server=False).rules,
+        "that node": acl.node_policy(SPEC, NODE).rules + acl.containers_policy(SPEC).rules,
+        "another": acl.node_policy(SPEC, OTHER).rules + acl.containers_policy(SPEC).rules,
+        "whoever has workers' user-data": acl.policies(SPEC)[1].rules,
+        "all Engines of a classic Swarm": acl.engine_policy(SPEC, NODE, is_server=False).rules,
     }
     allowed = [who for who, granted in rules.items() if is_allowed(granted, resource, "write")]
     if "another" in allowed:

@@ -31,9 +31,9 @@ from nodeagent.machine.model import (
     Service,
     Token,
 )
-from nodeagent.operations.recovery_changes import PEERS
-from nodeagent.steps.access import MANAGEMENT
+from nodeagent.operations.recover.recovery_changes import PEERS
 from nodeagent.steps.classic import membership
+from nodeagent.steps.consul.acl import MANAGEMENT
 from tests.unit.simulation.certificates import PKI, is_trusted
 from tests.unit.simulation.consul_access import Rules, is_allowed
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine import engine_program
-from nodeagent.machine.containers import RunningContainer
+from nodeagent.machine import dockerd_flags
 from nodeagent.machine.model import EngineInfo, JsonObject, LogSettings, SwarmInfo, SwarmNode, Word
+from nodeagent.machine.published_containers import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 from nodeagent.spec import engine_options
-from nodeagent.steps import mode
+from nodeagent.steps.swarm import mode
 from tests.unit.simulation.certificates import trust_each_other
 from tests.unit.simulation.swarm import Swarm
 
@@ -119,7 +119,7 @@ class FakeEngine:
         configured = json.loads(self.machine.files.read(paths.DAEMON_JSON) or "{}")
         if "cluster-store" not in configured:
             return ""
-        version = engine_program.version_of(self.machine.program.installed_version)
+        version = dockerd_flags.version_of(self.machine.program.installed_version)
         if version >= engine_options.CLASSIC_BEFORE:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():

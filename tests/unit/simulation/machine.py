@@ -12,8 +12,9 @@ from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.spec import Spec
-from nodeagent.steps import consul_runtime, dns
-from nodeagent.steps.kernel import CGROUP, SWAP_V2
+from nodeagent.steps.consul import consul_runtime
+from nodeagent.steps.node import dns
+from nodeagent.steps.node.kernel import CGROUP, SWAP_V2
 from tests.unit.simulation.certificates import PKI, server_secrets, worker_secrets
 from tests.unit.simulation.classic_manager import FakeManager
 from tests.unit.simulation.clock import FakeClock

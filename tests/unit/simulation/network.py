@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Droplet, Interface, Listener, Rule
-from nodeagent.steps import dns
-from nodeagent.steps.access import ANONYMOUS
+from nodeagent.steps.consul.acl import ANONYMOUS
+from nodeagent.steps.node import dns
 
 if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine

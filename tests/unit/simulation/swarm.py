@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from nodeagent.machine.containers import RunningContainer
 from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.published_containers import RunningContainer
 from tests.unit.simulation.orchestrator import Orchestrator
 
 

@@ -14,11 +14,11 @@ from subprocess import TimeoutExpired
 from typing import TYPE_CHECKING
 
 from nodeagent import paths
-from nodeagent.agent import before_daemons, before_engine
+from nodeagent.agent import cloned_disk, wait_for_cluster_store
 from nodeagent.errors import HostError
+from nodeagent.features.updates.job import Updating
 from nodeagent.machine.model import Mount, Rule, Unit
-from nodeagent.operations.updating import Updating
-from nodeagent.steps import dns, guard
+from nodeagent.steps.node import dns, metadata_block
 from tests.unit.simulation.certificates import PKI, is_trusted
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class FakeSystemd:
             return
         self._require_disks(name)
         if name == paths.IDENTITY_UNIT:  # a program that ends at once: it is inactive again
-            before_daemons.prepare(self.machine.spec, self.machine.host)
+            cloned_disk.prepare(self.machine.spec, self.machine.host)
             return
         invocation = f"run-{next(self.machine.world.ids)}"
         self.machine.clock.t += 0.01
@@ -106,7 +106,7 @@ class FakeSystemd:
         if name == paths.ENGINE_UNIT:
             if paths.ENGINE_DROP_IN in self.loaded_units:
                 with contextlib.suppress(HostError):
-                    before_engine.prepare(self.machine.host)
+                    wait_for_cluster_store.prepare(self.machine.host)
             is_failing = is_failing or not self._engine_can_start()
         if is_failing:
             self.units[name] = replace(unit, active="failed", result="exit-code")
@@ -166,7 +166,7 @@ class FakeSystemd:
             self.machine.engine.read_options(is_start=True)
             self.machine.engine.read_membership()
         elif name == paths.GUARD_UNIT:
-            self.machine.network.guard_rules = guard.ROUTING_RULES
+            self.machine.network.guard_rules = metadata_block.ROUTING_RULES
         elif name == paths.UPDATE_UNIT:
             Updating(self.machine.spec, self.machine.host, self.machine.updater).run()
         elif name == paths.DNS_UNIT:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.updater import Upgrade
+from nodeagent.machine.package_manager import Upgrade
 
 if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine

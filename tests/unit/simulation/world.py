@@ -13,7 +13,7 @@ from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Entry, Policy, Token
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.access import ANONYMOUS, MANAGEMENT, MASTER
+from nodeagent.steps.consul.acl import ANONYMOUS, MANAGEMENT, MASTER
 from tests.unit.simulation.certificates import PKI
 from tests.unit.simulation.machine import Machine
 from tests.unit.simulation.swarm import Swarm

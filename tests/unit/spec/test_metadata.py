@@ -13,7 +13,7 @@ from nodeagent.cli import main
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine.model import Droplet, Interface
 from nodeagent.spec import metadata, secrets
-from nodeagent.steps import identity
+from nodeagent.steps.node import identity
 from tests.unit.fakes import NOW, PKI, SPEC, Machine, World, make_spec, server_secrets
 
 Out = pytest.CaptureFixture[str]

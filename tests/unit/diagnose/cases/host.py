@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
-from nodeagent.diagnose.facts.databases import CONSUL
+from nodeagent.diagnose.facts.boltdb_files import CONSUL
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
 

@@ -1,0 +1,44 @@
+"""The boot story: every step of a node, in the order in which the agent runs them.
+
+Each cycle begins again at the top. A step runs once all those that it `requires` are done, and they
+have to stand above it. docs/how-it-works.md says in a line what each of them makes true.
+"""
+
+from nodeagent.converge.plan import Step
+from nodeagent.features.disk import image_gc
+from nodeagent.features.drain import step as drain
+from nodeagent.features.ports import step as ports
+from nodeagent.features.updates import step as updates
+from nodeagent.steps.classic import engine_credentials, engine_port
+from nodeagent.steps.consul import acl, node_registration, quorum, secret_files
+from nodeagent.steps.consul import step as consul
+from nodeagent.steps.engine import rolling_restart
+from nodeagent.steps.engine import step as engine
+from nodeagent.steps.node import dns, identity, kernel, metadata_block
+from nodeagent.steps.node.adoption import deferred
+from nodeagent.steps.node.wait_for_packages import after_packages
+from nodeagent.steps.swarm import manage_members, node_labels
+from nodeagent.steps.swarm import step as swarm
+
+STEPS: tuple[Step, ...] = (
+    identity.STEP,
+    deferred(kernel.STEP),
+    secret_files.STEP,
+    deferred(dns.STEP),
+    consul.STEP,
+    engine_port.STEP,
+    after_packages(deferred(engine.STEP, engine.as_found)),
+    quorum.STEP,
+    deferred(metadata_block.STEP, metadata_block.as_found),
+    after_packages(ports.STEP),
+    acl.STEP,
+    engine_credentials.STEP,
+    swarm.STEP,
+    node_registration.STEP,
+    manage_members.STEP,
+    node_labels.STEP,
+    drain.STEP,
+    deferred(rolling_restart.STEP),
+    after_packages(updates.STEP),
+    image_gc.STEP,
+)

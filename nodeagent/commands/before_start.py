@@ -1,0 +1,53 @@
+"""The verbs that systemd runs before daemons start: `before-engine` and `before-daemons`.
+
+Nobody has to type them. `nodeagent-identity.service` runs `before-daemons` at boot, and a drop-in
+of docker.service runs `before-engine` before each start of a classic Swarm's Engine. What they do
+is in `agent/cloned_disk.py` and `agent/wait_for_cluster_store.py`. The daemons start even if they fail.
+"""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from nodeagent.commands.arguments import add_spec_option, add_verb
+from nodeagent.commands.common import need_root
+from nodeagent.errors import Exit
+
+
+def add_to(verbs: Any) -> None:
+    add_verb(
+        verbs,
+        "before-engine",
+        run_before_engine,
+        example="systemctl restart docker.service",
+    )
+    parser = add_verb(
+        verbs,
+        "before-daemons",
+        run_before_daemons,
+        example="systemctl restart nodeagent-identity.service",
+    )
+    add_spec_option(parser)
+
+
+def run_before_engine(_arguments: argparse.Namespace) -> int:
+    """Return 0 when the Engine may start; it is held for a minute at most."""
+    need_root("before-engine")
+    from nodeagent.agent import wait_for_cluster_store
+    from nodeagent.machine.adapters.local_host import this_machine
+
+    wait_for_cluster_store.prepare(this_machine())
+    return Exit.OK
+
+
+def run_before_daemons(arguments: argparse.Namespace) -> int:
+    """Return 0 when no other machine's state is in the daemons' way; else raises HostError."""
+    need_root("before-daemons")
+    from nodeagent.agent import cloned_disk
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.spec import spec
+
+    node_spec = spec.load(arguments.spec, spec.Spec)
+    cloned_disk.prepare(node_spec, this_machine())
+    return Exit.OK

@@ -1,0 +1,52 @@
+"""The verb `going-down`, which systemd runs when the machine does (features/drain/on_shutdown.py)."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from typing import Any, NoReturn
+
+from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.common import need_root
+from nodeagent.commands.drain import drainer_of, say
+from nodeagent.errors import Exit
+
+SHORTEST_S = 2.0  # to tell the servers, however near a provider's deadline is
+LONGEST_S = 3600.0  # systemd ends the wait sooner
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "going-down", run, example="sudo nodeagent going-down --reboot")
+    parser.add_argument("--reboot", action="store_true", help="the machine comes back at once")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when the tasks have moved, or the machine can wait for that no longer."""
+    need_root("going-down")
+    from nodeagent.features.drain import drain_client
+    from nodeagent.machine.adapters.termination_notices import Notices
+    from nodeagent.steps.records import drain_records
+
+    drainer = drainer_of()
+    # The agent may not know yet: Google's notice comes together with the shutdown.
+    notice = Notices().ask_at_shutdown(with_azure=drainer.spec.is_disposable)
+    if notice.reason:
+        say(f"the provider takes this machine away: {notice.reason}")
+        _exit_after(notice.deadline - drainer.host.clock.now() - drain_client.STOP_CONTAINERS_S)
+    why = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
+    request = drain_client.announce(drainer, why, notice.deadline)
+    if request is not None:
+        say(drainer.follow(request, say).sentence)
+    return Exit.OK
+
+
+def _exit_after(seconds: float) -> None:
+    """End this process by a timer, which also interrupts a call to Consul or the Engine."""
+
+    def exit_(*_: object) -> NoReturn:
+        say("the provider's deadline is near: the Engine now stops the remaining containers")
+        sys.exit(Exit.OK)
+
+    signal.signal(signal.SIGALRM, exit_)
+    signal.setitimer(signal.ITIMER_REAL, max(min(seconds, LONGEST_S), SHORTEST_S))

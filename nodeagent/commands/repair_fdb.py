@@ -1,0 +1,29 @@
+"""The verb `mend-rows`, which the agent runs (features/overlay_fdb/timer.py). Nobody has to type it."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.common import need_root
+from nodeagent.errors import Exit
+
+
+def add_to(verbs: Any) -> None:
+    add_verb(verbs, "mend-rows", run, example="sudo nodeagent mend-rows")
+
+
+def run(_arguments: argparse.Namespace) -> int:
+    """Go on until it is ended; return 0 when the node is paused."""
+    need_root("mend-rows")
+    from nodeagent.machine.adapters import openssl
+
+    openssl.leave_out()  # before anything imports it
+    from nodeagent.features.overlay_fdb.repair import RowMender
+    from nodeagent.machine.adapters.clock import SystemClock
+    from nodeagent.machine.adapters.files import LocalFiles
+    from nodeagent.machine.adapters.overlay_netlink import KernelOverlays
+
+    RowMender(KernelOverlays(), LocalFiles(), SystemClock()).run()
+    return Exit.OK

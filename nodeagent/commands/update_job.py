@@ -1,0 +1,34 @@
+"""The verb `update-here`, which nodeagent-update.service runs. Nobody has to type it."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.common import need_root
+from nodeagent.errors import Exit
+
+
+def add_to(verbs: Any) -> None:
+    add_verb(
+        verbs,
+        "update-here",
+        run,
+        example="systemctl start nodeagent-update.service",
+    )
+
+
+def run(_arguments: argparse.Namespace) -> int:
+    """Return 0 when it has looked for updates, whatever became of them."""
+    need_root("update-here")
+    from nodeagent.commands.update import spec_with_updates
+    from nodeagent.features.updates.job import Updating
+    from nodeagent.machine.adapters.apt import Apt
+    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.steps.consul import consul_runtime
+
+    host = this_machine()
+    spec = consul_runtime.settle(spec_with_updates(), host)
+    Updating(spec, host, Apt(host.clock)).run()
+    return Exit.OK

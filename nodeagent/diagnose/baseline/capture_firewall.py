@@ -1,0 +1,103 @@
+"""The subjects of a picture that are a firewall: all rules but those that the Engine makes."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+
+from nodeagent import paths
+from nodeagent.diagnose.baseline.capture_host import MOST_ITEMS
+from nodeagent.diagnose.baseline.snapshots import Item, Items, View
+from nodeagent.machine.probe_protocol import Probes
+
+# As Engines 20.10 to 29 write them: moby libnetwork/drivers/bridge, and its service_linux.go.
+_OF_ENGINE = (
+    r"-N DOCKER",
+    r"-A \S+ .*-j DOCKER\S*$",
+    r"-A DOCKER\S* -j RETURN$",
+    r"-A DOCKER-INGRESS .*-j (ACCEPT|DNAT)",
+    r"-A DOCKER(?!-USER)\S* .*-[io] BRIDGE ",
+    r"-A DOCKER .*-j DNAT",
+    r"-A FORWARD .*-[io] BRIDGE .*-j ACCEPT$",
+    r"-A FORWARD -i (?P<bridge>BRIDGE) -o (?P=bridge) -j DROP$",
+    r"-A POSTROUTING .*-o BRIDGE .*-j MASQUERADE$",
+    r"-A POSTROUTING -s (?P<own>\S+) -d (?P=own) .*-j MASQUERADE$",
+    r"-A PREROUTING -d \S+ ! -i (BRIDGE|lo) .*-j DROP$",
+    r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
+    r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, by steps/swarm/manager_redirect.py
+)
+_OF_IPTABLES = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
+_LEGACY_TABLES = "/proc/net/ip_tables_names"
+
+
+def iptables_programs(probes: Probes) -> list[str]:
+    """Return the names of iptables for each of the kernel's rule sets that is in use.
+
+    To ask for the older set where it is not would load its modules.
+    """
+    programs = ["iptables", "ip6tables"]
+    if probes.read(_LEGACY_TABLES) and "nf_tables" in probes.run("iptables", "--version"):
+        programs.append("iptables-legacy")
+    return programs
+
+
+def is_of_nft(table: str) -> bool:
+    """Whether a table, as `FAMILY NAME`, is neither of iptables, nor the Engine's, nor ours."""
+    return not _OF_IPTABLES.match(table) and table.removeprefix("inet ") not in paths.PORTS_TABLES
+
+
+def iptables(view: View) -> Items:
+    """Return each rule and chain as the command that makes it; `more` is a rule's place.
+
+    A chain's policy is a value; ACCEPT is left out, which a chain has when it is first used.
+    """
+    names = [path.split("/")[-2] for path in view.probes.glob("/sys/class/net/*/bridge")]
+    bridge = "|".join(("docker0", "docker_gwbridge", "br-[0-9a-f]{12}", *map(re.escape, names)))
+    of_engine = re.compile("|".join(_OF_ENGINE).replace("BRIDGE", f"(?:{bridge})"))
+    items: Items = {}
+    for program in iptables_programs(view.probes):
+        command = program
+        places: Counter[str] = Counter()
+        for line in view.probes.run(f"{program}-save").splitlines():
+            chain, _, rest = line.removeprefix("-A ").partition(" ")
+            if line.startswith("*"):
+                command = f"{program} -t {line[1:]}"
+                places.clear()
+            elif line.startswith("-A "):
+                places[chain] += 1
+                if not of_engine.match(line) and len(items) < MOST_ITEMS:
+                    items[f"{command} {line}"] = Item(more=str(places[chain]))
+            elif rest.startswith("DROP "):
+                items[f"{command} -P {chain[1:]}"] = Item("DROP")
+            elif rest.startswith("- ") and not of_engine.match(f"-N {chain[1:]}"):
+                items[f"{command} -N {chain[1:]}"] = Item()
+    return items
+
+
+def nftables(view: View) -> Items:
+    """Return `table …`, `chain …` and `rule …` of the tables that iptables does not show.
+
+    A chain's value is its hook and policy; `more` of a rule is the handle by which it is deleted.
+    """
+    has_nft = view.probes.glob("/usr/*bin/nft")
+    listing = ("nft", "--handle", "--stateless", "--terse", "list", "ruleset")
+    rules = view.probes.run(*listing) if has_nft else ""
+    items = {}
+    table = chain = ""
+    for line in rules.splitlines()[: MOST_ITEMS * 5]:
+        text, _, handle = line.strip().partition(" # handle ")
+        if line.startswith("table "):
+            table = " ".join(text.split()[1:3])
+        if not is_of_nft(table) or text.startswith("#"):
+            continue
+        if line.startswith("table "):
+            items[f"table {table}"] = Item()
+        elif text.startswith("chain "):
+            chain = f"{table} {text.split()[1]}"
+        elif line == "\t}":
+            chain = ""
+        elif chain and text.startswith("type "):
+            items[f"chain {chain}"] = Item(text)
+        elif chain and handle:
+            items[f"rule {chain} {text}"] = Item(more=handle)
+    return items

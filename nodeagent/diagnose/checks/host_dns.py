@@ -1,0 +1,83 @@
+"""Whether names resolve on this machine, and those of Consul's domain reach Consul.
+
+What is judged is the fact `net.dns`. docs/services.md says who is asked for which name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from nodeagent import paths
+from nodeagent.diagnose.facts.network import PEERS, RESOLVER, Resolver
+from nodeagent.diagnose.findings import Facts, Finding, Severity, settling
+from nodeagent.diagnose.step_findings import step_findings
+from nodeagent.steps.node.dns import RESOLV_CONF
+
+# The changes by which the step `dns` has names reach Consul again.
+WAY_TO_CONSUL = f"^(re)?start {paths.DNS_UNIT}|^write {RESOLV_CONF}"
+
+
+def _dns(facts: Facts) -> Iterator[Finding]:
+    """The first fault on the way of a name: no server, a dead one, or no way to Consul."""
+    dns = facts[RESOLVER]
+    dead_servers = {}
+    for server, answer in dns["answers"].items():
+        if answer != "answers":
+            dead_servers[server] = answer
+    if not dns["has_file"] or not dns["servers"]:
+        yield _no_server(dns)
+    elif dead_servers:
+        yield _dead_servers(facts, dead_servers)
+    else:
+        yield from step_findings(facts, "dns", WAY_TO_CONSUL, ("eng.dns", "consul.dns"))
+
+
+def _no_server(dns: Resolver) -> Finding:
+    """resolv.conf names nobody: no program of the machine resolves any name."""
+    if dns["has_file"]:
+        problem = "names no server"
+    elif dns["is_dangling"]:
+        problem = "is a link that leads nowhere"
+    else:
+        problem = "is missing"
+    fix = "echo nameserver 1.1.1.1 >> /etc/resolv.conf"
+    if dns["is_resolved"] or dns["is_dangling"]:
+        fix = "ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf"
+    return Finding(
+        cause=f"/etc/resolv.conf {problem}: no name can be resolved here",
+        evidence=("ls -l /etc/resolv.conf",),
+        fix=(fix,),
+        explains=("consul.dns", "eng.dns", "ag.status"),
+    )
+
+
+def _dead_servers(facts: Facts, answers: Mapping[str, str]) -> Finding:
+    """Some servers do not answer; `answers` has what came instead, such as `timeout`, by server.
+
+    That is a failure only where all are dead and the node needs names to find its cluster.
+    """
+    dns = facts[RESOLVER]
+    server, answer = next(iter(answers.items()))
+    problem = f"cannot be asked ({answer})"
+    if answer == "timeout":
+        problem = "gives no answer"
+    fix = "less /etc/resolv.conf"
+    if dns["is_resolved"]:
+        fix = "resolvectl dns"
+    cause = f"the name server {server} {problem}, which makes every lookup slow"
+    severity: Severity = "warn"
+    if len(answers) == len(dns["answers"]):
+        cause = f"the name server {', '.join(answers)} {problem}"
+        if len(answers) == 1:
+            cause += ", and there is no other"
+        if facts[PEERS]["joins_by_name"]:
+            severity = "fail"
+    return Finding(
+        cause=cause,
+        evidence=(f"DNS {server}:53 `. NS`: {answer}",),
+        fix=(fix,),
+        severity=severity,
+    )
+
+
+CHECKS = (settling("host.dns", "host", "names resolve, Consul's too", _dns),)

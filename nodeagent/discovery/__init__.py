@@ -1,1 +1,0 @@
-"""What runs on this node, in Consul: containers that publish a port, as services."""

@@ -1,0 +1,171 @@
+"""One backup is taken, on a server, while everything runs on."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+from nodeagent import __version__, paths
+from nodeagent.errors import HostError, RefusedError
+from nodeagent.features.backups import contents, retention
+from nodeagent.features.backups.contents import Backup, Manifest
+from nodeagent.machine.backup_tools import BackupTools
+from nodeagent.machine.model import ABSENT, JsonObject, Member, SwarmNode
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm_store import SwarmStore
+from nodeagent.spec import secrets
+from nodeagent.spec.secrets import Secrets
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.consul import acl
+from nodeagent.steps.records.backup_records import FormerNode, Stored
+from nodeagent.steps.records.drain_records import HOLD_LABEL, owners_availability
+from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.update_records import Turn
+from nodeagent.steps.swarm import mode, saved_labels, swarm_nodes
+from nodeagent.steps.swarm.saved_labels import Place
+
+ATTEMPTS = 8  # at Consul's snapshot, and at the Swarm's log
+PAUSE_S = 0.5  # between two
+NEW_FILE = paths.BACKUP_WORK / "new"
+OWNERS = paths.BACKUP_WORK / "files"
+
+
+def own_secrets(spec: Spec, host: Host) -> Secrets | None:
+    if not spec.is_secured:
+        return None
+    return secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
+
+
+def take(spec: Spec, host: Host, tools: BackupTools, id_: str) -> Stored:
+    """Take a backup, with what is in OWNERS; raises HostError, and leaves no part of it in BACKUPS.
+
+    Consul has to have the claim with this `id_`: see `Claim`.
+    """
+    node_secrets = own_secrets(spec, host)
+    key = contents.key_of(node_secrets, host.pki)
+    backup = _collect(spec, host, tools, id_, node_secrets)
+    tools.write_backup(NEW_FILE, spec.cluster, key, backup.parts(), OWNERS)
+    try:
+        is_same = contents.read(tools, NEW_FILE, key).parts() == backup.parts()
+    except RefusedError:
+        is_same = False
+    if not is_same:
+        raise HostError("write", NEW_FILE, "what is read back is not what was written")
+    sha256 = tools.digest(NEW_FILE)
+    name = retention.file_name(spec.cluster, backup.manifest.taken_at, sha256)
+    host.files.move(NEW_FILE, paths.BACKUPS / name)
+    return Stored(name, sha256, tools.size(paths.BACKUPS / name))
+
+
+def _collect(
+    spec: Spec, host: Host, tools: BackupTools, id_: str, node_secrets: Secrets | None
+) -> Backup:
+    engine, agent = host.engine.info(), host.consul.self()
+    if engine is None or agent is None:
+        raise HostError("take", "a backup", "Consul or the Docker Engine does not run here")
+    is_native = not mode.decide(spec, host, engine).is_classic
+    manifest = Manifest(
+        id=id_,
+        cluster=spec.cluster,
+        taken_at=host.clock.now(),
+        node=host.network.hostname(),
+        nodeagent=__version__,
+        engine=engine.version,
+        consul=agent.version,
+        nodes=_nodes(spec, host, host.engine.swarm_nodes() if is_native else ()),
+    )
+    snapshot = _consul_snapshot(host, tools)
+    store = None
+    listed: JsonObject = {}
+    if is_native:
+        store, listed = read_swarm(host, tools, mode.data_root(host) / "swarm")
+        manifest = replace(manifest, swarm_index=store.index, swarm_term=store.term)
+    spec_text = host.files.read(paths.SPEC) or ""
+    secrets_text = secrets.dump(node_secrets).reveal() if node_secrets else ""
+    return Backup(manifest, spec_text, secrets_text, snapshot, store, listed)
+
+
+def _consul_snapshot(host: Host, tools: BackupTools) -> bytes:
+    """The leader of a Consul 1.8 now and then breaks off what it sends to another server."""
+    for _ in range(ATTEMPTS - 1):
+        with contextlib.suppress(HostError):
+            return tools.consul_snapshot()
+        host.clock.wait(PAUSE_S)
+    return tools.consul_snapshot()
+
+
+def read_swarm(host: Host, tools: BackupTools, directory: Path) -> tuple[SwarmStore, JsonObject]:
+    """Return the Swarm's state by its log and by its API; raises HostError unless the two agree.
+
+    So an Engine whose files have become different is found out by the next backup, and not by a
+    restoration.
+    """
+    before = tools.swarm_contents()
+    for _ in range(ATTEMPTS):
+        try:
+            store = tools.read_swarm(directory)
+            after = tools.swarm_contents()
+            _compare(store, before, after)
+            return store, _without_newer(after, store)
+        except HostError as error:
+            failure = error
+        except ValueError as error:
+            failure = HostError("read the Swarm's log in", directory, error)
+        host.clock.wait(PAUSE_S)  # this manager may be behind its leader
+    raise failure
+
+
+def _compare(store: SwarmStore, before: JsonObject, after: JsonObject) -> None:
+    """Raise ValueError unless the log has all that was listed before and after it was read."""
+    if store.swarm_id != after["swarm"]["ID"]:
+        raise ValueError("it is that of another Swarm")
+    if not store.authority[1]:
+        raise ValueError("the Swarm's CA is an external one, without which it cannot be restored")
+    for kind in ("service", "secret", "config"):
+        still_there = {each["ID"] for each in after[kind]}
+        for each in before[kind]:
+            is_behind = store.version(kind, each["ID"]) < each["Version"]["Index"]
+            if is_behind and each["ID"] in still_there:
+                raise ValueError(f"it lacks the {kind} {each['Spec']['Name']} as the API has it")
+
+
+def _without_newer(listed: JsonObject, store: SwarmStore) -> JsonObject:
+    """Return the lists without what was created after the log was read."""
+    older = dict(listed)
+    for kind in contents.KINDS:
+        ids = [each.get("ID") or each["Id"] for each in listed[kind]]
+        pairs = zip(ids, listed[kind], strict=True)
+        older[kind] = [each for id_, each in pairs if store.version(kind, id_) >= 0]
+    return older
+
+
+def _nodes(spec: Spec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple[FormerNode, ...]:
+    """Return who is in the cluster, with what the owner has given each; also who is just away."""
+    entries = host.consul.get(spec.key_prefix)
+    turn = Turn.parse(entries.get(Keys(spec.key_prefix).update_turn, ABSENT).value)
+    tokens = host.consul.tokens().values() if spec.is_secured else ()
+    members = {member.name: member for member in host.consul.members()}
+    # Gossip forgets who is away; of one with labels, the servers have a note.
+    for entry in in_swarm:
+        place = Place.parse(entries.get(saved_labels.key(spec, entry.name), ABSENT))
+        if place is not None and entry.name not in members:
+            is_server = entry.role == "manager"
+            members[entry.name] = Member(entry.name, entry.address, False, is_server, place.machine)
+    nodes = []
+    for name, member in sorted(members.items()):
+        own_entries = swarm_nodes.entries_of(in_swarm, name)
+        own_entries.sort(key=lambda entry: entry.state != swarm_nodes.READY)
+        if not member.alive and not own_entries:
+            continue
+        own_tokens = tuple(each.description for each in tokens if acl.holder(each) == name)
+        node = FormerNode(name, member.server, member.address, member.node_id, tokens=own_tokens)
+        if own_entries:
+            entry = own_entries[0]
+            availability = owners_availability(entry)
+            if turn.node == name and turn.phase and turn.availability:  # drained for its update
+                availability = turn.availability
+            labels = {name: text for name, text in entry.labels.items() if name != HOLD_LABEL}
+            node = replace(node, entry=entry.id, availability=availability, labels=labels)
+        nodes.append(node)
+    return tuple(nodes)

@@ -1,0 +1,142 @@
+"""The changes by which a server restores its cluster; restore.py decides which comes when."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field, replace
+
+from nodeagent import paths
+from nodeagent.errors import HostError
+from nodeagent.features.backups import retention
+from nodeagent.features.backups.contents import Backup
+from nodeagent.machine.backup_tools import BackupTools
+from nodeagent.machine.model import Entries, Member, Op
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.records import backup_records
+from nodeagent.steps.records.backup_records import Claim, Index, Restored, Stored
+from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.swarm import mode
+
+# A worker's Consul may remember for 30 s that the empty cluster did not know its token.
+WORKERS_S = 60.0
+
+
+@dataclass(frozen=True)
+class RestoreConsul:
+    tools: BackupTools
+    backup: Backup
+
+    def __str__(self) -> str:
+        return "restore Consul's data"
+
+    def apply(self, _host: Host) -> None:
+        self.tools.restore_consul(self.backup.consul)
+
+
+@dataclass(frozen=True)
+class EnterMembers:
+    """The snapshot has taken the new machines out of Consul's catalogue, and out of its DNS."""
+
+    tools: BackupTools
+    members: tuple[Member, ...]
+
+    def __str__(self) -> str:
+        return "enter the new machines in Consul's catalogue"
+
+    def apply(self, _host: Host) -> None:
+        for member in self.members:
+            with contextlib.suppress(HostError):  # then Consul's leader does it, a minute later
+                self.tools.enter_in_catalogue(member)
+
+
+@dataclass(frozen=True)
+class CallWorkers:
+    """Bring the workers that are alive at these addresses into Consul: they know no new server."""
+
+    tools: BackupTools
+    addresses: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return "look for workers that have survived"
+
+    def apply(self, host: Host) -> None:
+        present = {member.address for member in host.consul.members() if member.alive}
+        absent = set(self.addresses) - present
+        for address in self.tools.answering(absent, paths.CONSUL_GOSSIP_PORT):
+            with contextlib.suppress(HostError):  # a node of another cluster has the address now
+                host.consul.join(address)
+
+
+@dataclass(frozen=True)
+class RestoreSwarm:
+    """Start the Swarm, once the Engines of the workers that have survived knock here.
+
+    It gives up the tasks of any node that it has not heard of in its first 30 s (swarmkit
+    manager/dispatcher, `markNodesUnknown`).
+    """
+
+    tools: BackupTools
+    backup: Backup
+    address: str
+
+    def __str__(self) -> str:
+        return "restore the Swarm"
+
+    def apply(self, host: Host) -> None:
+        assert self.backup.store is not None
+        machines = {node.machine for node in self.backup.manifest.nodes if not node.is_server}
+        living = [member for member in host.consul.members() if member.alive]
+        survivors = [member.address for member in living if member.node_id in machines]
+        self.tools.await_callers(self.address, survivors, WORKERS_S)
+        directory = mode.data_root(host) / "swarm"
+        swarm_spec = self.backup.listed["swarm"]["Spec"]
+        self.tools.begin_swarm(directory, self.backup.store, swarm_spec, self.address)
+
+
+@dataclass(frozen=True)
+class Finish:
+    """Give the claim back and let all nodes go on, unless another server has the claim by now."""
+
+    tools: BackupTools
+    spec: Spec
+    restored: Restored
+    entries: Entries = field(repr=False)  # as they were read
+
+    def __str__(self) -> str:
+        return "tell all nodes that the cluster is back"
+
+    def apply(self, host: Host) -> None:
+        keys = Keys(self.spec.key_prefix)
+        restored = replace(self.restored, is_done=True)
+        claim_index = self.entries[keys.backup_claim].index
+        host.consul.transact(
+            Op("cas", keys.backup_claim, backup_records.dump(Claim()), index=claim_index),
+            Op("set", keys.restored, backup_records.dump(restored)),
+            Op("set", keys.backup_index, backup_records.dump(self._first_index(host))),
+        )
+
+    def _first_index(self, host: Host) -> Index:
+        """The file is the first of the new servers' backups; it came from outside the cluster."""
+        sha256, taken_at = self.restored.sha256, self.restored.taken_at
+        name = retention.file_name(self.spec.cluster, taken_at, sha256)
+        path = paths.BACKUPS / name
+        host.files.make_private_directory(paths.BACKUPS)
+        host.web.fetch(str(paths.RESTORE_FILES / sha256), path, sha256, lambda: None)
+        first = Stored(name, sha256, self.tools.size(path), is_sent=True)
+        return Index((first,), taken_at=taken_at, sent_at=taken_at)
+
+
+@dataclass(frozen=True)
+class SetRecord:
+    """Write one key of the cluster's record, whoever has written it since."""
+
+    key: str
+    value: str
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        host.consul.transact(Op("set", self.key, self.value))

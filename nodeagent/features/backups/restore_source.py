@@ -1,0 +1,114 @@
+"""The backup that a cluster is restored from, checked before anything is touched.
+
+It is checked twice: on the owner's computer, where he reads the refusal, and on each new server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.converge.changes import fetch_from_servers
+from nodeagent.errors import HostError, RefusedError
+from nodeagent.features.backups import contents, create
+from nodeagent.features.backups.contents import Backup
+from nodeagent.machine.backup_tools import BackupTools
+from nodeagent.machine.protocols import Files, Host, Pki
+from nodeagent.machine.versions import numbers
+from nodeagent.spec import secrets
+from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.swarm import mode
+
+
+@dataclass(frozen=True)
+class Source:
+    """A backup on the owner's computer."""
+
+    path: Path
+    sha256: str
+    backup: Backup
+    keys: (
+        ServerSecrets | None
+    )  # for the new machines: the owner's, or the backup's if those are newer
+
+
+def open_here(
+    path: Path, cluster: str, secrets_file: Path | None, tools: BackupTools, files: Files, pki: Pki
+) -> Source:
+    """Open a backup with the owner's keys; raises RefusedError, and HostError."""
+    keys = None
+    if secrets_file is not None and files.exists(secrets_file):
+        loaded = secrets.load(secrets_file, "server", files, pki)
+        assert isinstance(loaded, ServerSecrets)
+        keys = loaded
+    backup = contents.read(tools, path, contents.key_of(keys, pki))
+    _check_cluster(backup, cluster)
+    return Source(path, tools.digest(path), backup, _newer_keys(backup, keys, pki) or keys)
+
+
+def open_on_server(spec: Spec, host: Host, tools: BackupTools, servers: Sequence[str]) -> Backup:
+    """Get and open the backup that the spec names. Raises RefusedError, and HostError."""
+    sha256 = spec.restore.sha256 or ""
+    path = paths.RESTORE_FILES / sha256
+    if not host.files.exists(path) or tools.digest(path) != sha256:
+        _fetch(spec, host, path, servers)
+    keys = create.own_secrets(spec, host)
+    backup = contents.read(tools, path, contents.key_of(keys, host.pki))
+    _check_cluster(backup, spec.cluster)
+    if isinstance(keys, ServerSecrets) and _newer_keys(backup, keys, host.pki):
+        raise RefusedError(
+            "the cluster's keys were rotated after this machine's were made: create the machines "
+            "again from what `nodeagent user-data CLUSTER.yaml --restore FILE` writes"
+        )
+    _check_programs(spec, host, backup)
+    return backup
+
+
+def _fetch(spec: Spec, host: Host, path: Path, servers: Sequence[str]) -> None:
+    try:
+        fetch_from_servers(host, servers, path.name, path, lambda: None)
+    except HostError:
+        if spec.restore.archive is None:
+            raise RefusedError(
+                f"no server has the backup to restore: copy it to one of them as {path}"
+            ) from None
+        host.web.fetch(spec.restore.archive, path, path.name, lambda: None)
+
+
+def _check_cluster(backup: Backup, cluster: str) -> None:
+    own_name = backup.manifest.cluster
+    if own_name != cluster:
+        raise RefusedError(
+            f"the backup is of cluster {own_name}, not of {cluster}: call this one {own_name}"
+        )
+
+
+def _newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerSecrets | None:
+    """Return the keys in a backup if they were rotated since these."""
+    if keys is None:
+        return None
+    saved = secrets.parse(backup.secrets, "the backup's secrets.json", "server", pki)
+    assert isinstance(saved, ServerSecrets)
+    return saved if saved.serial > keys.serial else None
+
+
+def _check_programs(spec: Spec, host: Host, backup: Backup) -> None:
+    """Refuse an older Consul, which would crash, and the other kind of Swarm."""
+    agent = host.consul.self()
+    if agent is None:
+        raise HostError("ask for the version of", "Consul", "it does not run")
+    needed = backup.manifest.consul
+    if numbers(agent.version)[:2] < numbers(needed)[:2]:
+        raise RefusedError(
+            f"the backup is of Consul {needed}, which this {agent.version} cannot read: name that "
+            f"version or a newer one under `consul` in {paths.SPEC}, on all servers"
+        )
+    kind = "classic" if backup.store is None else "native"
+    if mode.decide(spec, host, host.engine.info()).kind != kind:
+        raise RefusedError(
+            f"the backup is of a {kind} Swarm, and this node's would not be: create the machines "
+            f"again with `swarm.mode: {kind}`"
+        )

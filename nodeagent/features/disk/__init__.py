@@ -1,0 +1,1 @@
+"""Keeps disk space free by removing the images that the Swarm pulled and no longer needs."""

@@ -1,0 +1,104 @@
+"""Services and tasks that release 0.2.0 has moved (`move_label.py`).
+
+A move that it began is ended, and `docker service rollback` still brings the version that its label
+carries. A task that it moved has the constraint `node.id != X` for life, and the Swarm does not
+replace such a task when only the service's ports change (swarmkit orchestrator/task.go,
+`IsTaskDirty`). So that is done here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from nodeagent.converge.changes import Change
+from nodeagent.features.drain import legacy_move_label, service_updates
+from nodeagent.features.drain.move_records import PORTS
+from nodeagent.features.drain.workloads import Workload
+from nodeagent.machine import json_text
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm_services import SwarmTask, endpoint_of
+from nodeagent.steps.records.drain_records import MOVE_S
+from nodeagent.steps.records.kv_keys import Keys
+
+
+def plan(keys: Keys, workload: Workload, now: float) -> list[Change]:
+    """Return the update that a service needs because of such a move, if any."""
+    if workload.refusal:
+        return []
+    if legacy_move_label.has_label(workload.service.spec):
+        return _remove_label(keys, workload, now)
+    record = workload.valid_record
+    is_tried = record is not None and PORTS in record.causes
+    if is_tried or not workload.may_be_updated or not _has_outdated_ports(workload):
+        return []
+    reason = f"replace the tasks of {workload.name}, which have the ports of an earlier version"
+    return service_updates.replace_tasks(keys, workload, [PORTS], now, reason)
+
+
+def is_moving_off(workload: Workload, node_id: str) -> bool:
+    """Whether the service has a constraint against the node, and is about to lose it."""
+    label = legacy_move_label.read(workload.service.spec)
+    is_constrained = f"node.id != {node_id}" in label.get("constraints", ())
+    return is_constrained and not (workload.is_being_deployed or workload.refusal)
+
+
+def moved_tasks(workload: Workload) -> list[SwarmTask]:
+    """Return the tasks that have a constraint `node.id != X` which their service lacks."""
+    moved = []
+    for task in workload.wanted:
+        added = set(task.constraints) - set(workload.constraints)
+        if any(constraint.startswith("node.id != ") for constraint in added):
+            moved.append(task)
+    return moved
+
+
+def _remove_label(keys: Keys, workload: Workload, now: float) -> list[Change]:
+    service = workload.service
+    spec = legacy_move_label.owners_spec(service.spec)
+    if service.is_rolled_back and service.previous == spec and workload.previous_spec:
+        reason = f"roll {workload.name} back, as its owner asks"
+        return [service_updates.update(keys, workload, workload.previous_spec, reason)]
+    if workload.is_being_deployed:  # any update would resume that deployment
+        return []
+    served = {task.slot for task in workload.wanted if task.is_running}
+    for task in workload.wanted:
+        if task.slot not in served and not task.node_id:  # see `Workload.may_be_updated`
+            return []
+        # Of two tasks that suit the spec, the Swarm may keep the one that does not run yet.
+        is_starting = task.slot in served and bool(task.node_id) and not task.is_running
+        if is_starting and _age_s(legacy_move_label.read(service.spec), now) < MOVE_S:
+            return []
+    return [service_updates.update(keys, workload, spec, f"give {workload.name} its own spec back")]
+
+
+def _age_s(label: JsonObject, now: float) -> float:
+    try:
+        return abs(now - json_text.time_of(label.get("since")))
+    except (ValueError, TypeError):
+        return MOVE_S
+
+
+def _has_outdated_ports(workload: Workload) -> bool:
+    """The API shows a task's ports only in host mode; else the last update has to tell."""
+    service, tasks = workload.service, moved_tasks(workload)
+    if not tasks:
+        return False
+    if service.has_new_endpoint:
+        return True
+    _, ports = endpoint_of(service.spec)
+    host_ports = [port for port in ports if port.get("PublishMode") == "host"]
+    return not all(_are_same_ports(host_ports, task.ports) for task in tasks)
+
+
+def _are_same_ports(wanted: Iterable[JsonObject], published: Iterable[JsonObject]) -> bool:
+    """Compare a spec's ports with a task's; the Engine chooses those that the spec leaves open."""
+    wanted_numbers = {_numbers(port) for port in wanted}
+    published_numbers = set()
+    for protocol, target, number in map(_numbers, published):
+        is_named = (protocol, target, number) in wanted_numbers
+        published_numbers.add((protocol, target, number if is_named else 0))
+    return published_numbers == wanted_numbers
+
+
+def _numbers(port: JsonObject) -> tuple[str, int, int]:
+    return port.get("Protocol", "tcp"), port.get("TargetPort", 0), port.get("PublishedPort", 0)

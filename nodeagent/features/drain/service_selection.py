@@ -1,0 +1,83 @@
+"""Which services are updated now, for all drains together, and which records are outdated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from nodeagent.converge.changes import Change
+from nodeagent.converge.cluster_changes import DeleteKeys
+from nodeagent.features.drain import legacy_moves, move_records, service_updates
+from nodeagent.features.drain.node_drain import NO_SUITABLE_NODE, Drain
+from nodeagent.features.drain.workloads import Workload
+from nodeagent.machine.model import Entries
+from nodeagent.steps.records.drain_records import MOVE_S
+from nodeagent.steps.records.kv_keys import Keys
+
+
+def plan(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) -> list[Change]:
+    """Return the next update of one service, if it needs any."""
+    is_move_wanted = _is_move_wanted(workload, drains, now)
+    return (
+        service_updates.follow_up(keys, workload, is_move_wanted=is_move_wanted)
+        or legacy_moves.plan(keys, workload, now)
+        or _move(keys, workload, drains, now)
+    )
+
+
+def is_moving(workload: Workload, now: float) -> bool:
+    """Whether a recent update has tasks that may yet fail; the server looks often meanwhile."""
+    record = workload.valid_record
+    if record is None or workload.refusal or abs(now - record.since) > MOVE_S:
+        return False
+    return workload.has_surplus_tasks or workload.service.is_updating
+
+
+def delete_outdated_records(
+    keys: Keys, entries: Entries, workloads: Sequence[Workload], drains: Sequence[Drain]
+) -> Iterator[Change]:
+    outdated = {key for key in entries if key.startswith(keys.moves)}
+    for workload in workloads:
+        if workload.valid_record or any(drain.has_moved(workload) for drain in drains):
+            outdated.discard(keys.move_record(workload.service.id))
+        if workload.refusal:
+            outdated.discard(keys.refused_update(workload.service.id))
+    if outdated:
+        reason = "delete the records of services that their owner has updated or removed"
+        yield DeleteKeys(tuple(sorted(outdated)), reason)
+
+
+def _move(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) -> list[Change]:
+    leaving = []
+    for drain in drains:
+        if drain.node.availability == "drain" and drain.node.id in workload.running:
+            return []  # the Swarm is about to start these tasks elsewhere
+        if not drain.is_stopped and any(each is workload for each in drain.to_move):
+            leaving.append(drain)
+    if not leaving or not workload.may_be_updated:
+        return []
+    if not any(map(workload.may_run_on, leaving[0].targets)):
+        return []
+    names = ", ".join(sorted(drain.node.name for drain in leaving))
+    causes = [drain.cause for drain in leaving]
+    reason = f"move the tasks of {workload.name} off {names}"
+    return service_updates.replace_tasks(keys, workload, causes, now, reason)
+
+
+def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> bool:
+    """Whether the recorded update is to go on.
+
+    On a node that is drained by force, a new task that is merely slow keeps its head start.
+    """
+    record = workload.record
+    if record is None or move_records.PORTS in record.causes:
+        return True  # it is the owner's update, and ends as he has configured
+    if workload.move_error:
+        return False
+    if move_records.BALANCE in record.causes:
+        return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_S
+    for drain in drains:
+        if drain.hold is None or drain.is_stopped or not drain.has_moved(workload):
+            continue
+        if drain.hold.stay.get(workload.name) != NO_SUITABLE_NODE:
+            return True
+    return False

@@ -1,0 +1,189 @@
+"""A service together with its tasks, and what they say about moving them."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from nodeagent.features.drain import legacy_move_label
+from nodeagent.features.drain.move_records import MoveRecord
+from nodeagent.machine.consul_api import section
+from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode, short_name
+from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update
+from nodeagent.steps.records.kv_keys import Keys
+
+_LONGEST_ERROR = 160
+_CONSTRAINT = re.compile(r"\s*(\S+?)\s*(==|!=)\s*(.*?)\s*")
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A service with its tasks."""
+
+    service: SwarmService
+    tasks: tuple[SwarmTask, ...]
+    entry: Entry = ABSENT  # in Consul, with the record
+    record: MoveRecord | None = None  # the owner may have updated the service since
+    refusal: str = ""  # why the Swarm has refused to update the service as it is now
+
+    @property
+    def name(self) -> str:
+        return self.service.name
+
+    @property
+    def valid_record(self) -> MoveRecord | None:
+        is_valid = self.record is not None and self.record.is_valid_for(self.service)
+        return self.record if is_valid else None
+
+    @property
+    def previous_spec(self) -> JsonObject | None:
+        """What the owner expects of `docker service rollback`."""
+        record = self.valid_record
+        return record.previous if record else legacy_move_label.previous_spec(self.service)
+
+    @property
+    def template(self) -> JsonObject:
+        return section(legacy_move_label.owners_spec(self.service.spec), "TaskTemplate")
+
+    @property
+    def constraints(self) -> list[str]:
+        return list(section(self.template, "Placement").get("Constraints") or ())
+
+    @property
+    def is_replicated(self) -> bool:
+        return "Replicated" in section(self.service.spec, "Mode")
+
+    @property
+    def may_run_twice(self) -> bool:
+        """Whether its owner has written `order: start-first`.
+
+        A task that the Swarm would not start again is a job, and is not repeated.
+        """
+        if section(self.template, "RestartPolicy").get("Condition") == "none":
+            return False
+        update_config = section(legacy_move_label.owners_spec(self.service.spec), "UpdateConfig")
+        return self.is_replicated and update_config.get("Order") == "start-first"
+
+    @property
+    def writes_to_its_node(self) -> bool:
+        """Whether it has a volume or a bind mount that is not read-only."""
+        mounts = section(self.template, "ContainerSpec").get("Mounts") or ()
+        return any(not mount.get("ReadOnly") and mount.get("Type") != "tmpfs" for mount in mounts)
+
+    @property
+    def wanted(self) -> list[SwarmTask]:
+        return [task for task in self.tasks if task.is_wanted]
+
+    @property
+    def running(self) -> Counter[str]:
+        """How many of its tasks run, by the node's id."""
+        return Counter(task.node_id for task in self.tasks if task.is_running)
+
+    @property
+    def is_all_running(self) -> bool:
+        return all(task.is_running for task in self.wanted)
+
+    @property
+    def has_surplus_tasks(self) -> bool:
+        """Whether a replica has two tasks, as it has during a start-first update."""
+        return len({task.slot for task in self.wanted}) < len(self.wanted)
+
+    @property
+    def is_being_deployed(self) -> bool:
+        """Whether it has tasks of two versions, or of another one than its spec."""
+        version = _version(self.template)
+        return any(_version(task.spec) != version for task in self.wanted)
+
+    @property
+    def is_converged(self) -> bool:
+        """Whether each replica is one running task of its spec."""
+        return self.is_all_running and not (self.has_surplus_tasks or self.is_being_deployed)
+
+    @property
+    def may_be_updated(self) -> bool:
+        """Whether an update would do no more than replace tasks that run.
+
+        Otherwise it would resume a paused deployment, or end the monitoring of one. And the Swarm
+        never again schedules a task that had no node when its service was updated (swarmkit
+        scheduler.go, `noSuitableNode`).
+        """
+        if (
+            self.refusal
+            or self.service.is_updating
+            or legacy_move_label.has_label(self.service.spec)
+        ):
+            return False
+        return self.is_converged
+
+    @property
+    def has_no_suitable_node(self) -> bool:
+        """Whether the Swarm finds no node for one of its tasks."""
+        return any("no suitable node" in task.error for task in self.wanted if not task.node_id)
+
+    @property
+    def move_error(self) -> str:
+        """Why a task of the recorded update has failed; "" if none has."""
+        record = self.record
+        if record is None:
+            return ""
+        failed = []
+        for task in self.tasks:
+            has_ended = task.state in ("failed", "rejected", "complete")
+            if has_ended and task.force_update == record.force:
+                failed.append(task)
+        if failed:
+            last = max(failed, key=lambda task: task.changed_at)
+            return last.error[:_LONGEST_ERROR] or "it has ended"
+        # The Swarm may keep no history of tasks.
+        is_paused = self.service.is_paused and force_update(self.service.spec) == record.force
+        return "it has ended" if is_paused or record.is_rolled_back_by_swarm(self.service) else ""
+
+    def may_run_on(self, node: SwarmNode) -> bool:
+        """Whether no constraint is known to exclude the node; the Swarm judges all else."""
+        return not any(_excludes(constraint, node) for constraint in self.constraints)
+
+
+def collect(
+    services: Iterable[SwarmService], tasks: Iterable[SwarmTask], keys: Keys, entries: Entries
+) -> list[Workload]:
+    """Return the services by their names, each with its tasks and what Consul has about it."""
+    by_service: dict[str, list[SwarmTask]] = {}
+    for task in tasks:
+        by_service.setdefault(task.service_id, []).append(task)
+    workloads = []
+    for service in sorted(services, key=lambda service: service.name):
+        entry = entries.get(keys.move_record(service.id), ABSENT)
+        refused = entries.get(keys.refused_update(service.id), ABSENT)
+        version, _, refusal = refused.value.partition(" ")
+        workload = Workload(
+            service,
+            tasks=tuple(by_service.get(service.id, ())),
+            entry=entry,
+            record=MoveRecord.parse(entry.value),
+            refusal=refusal[:_LONGEST_ERROR] if version == str(service.version) else "",
+        )
+        workloads.append(workload)
+    return workloads
+
+
+def _version(template: JsonObject) -> tuple[object, object]:
+    return template.get("ContainerSpec"), template.get("ForceUpdate", 0)
+
+
+def _excludes(constraint: str, node: SwarmNode) -> bool:
+    """Judge a constraint on a node's id, name, role or labels (swarmkit constraint.go)."""
+    match = _CONSTRAINT.fullmatch(constraint)
+    if match is None:
+        return False
+    key, operator, value = match.groups()
+    if key == "node.hostname":
+        value = short_name(value)
+    attributes = {"node.id": node.id, "node.hostname": node.name, "node.role": node.role}
+    if key.startswith("node.labels."):
+        attributes[key] = node.labels.get(key.removeprefix("node.labels."), "")
+    if key not in attributes:
+        return False
+    is_equal = attributes[key].lower() == value.lower()
+    return is_equal != (operator == "==")

@@ -1,0 +1,1 @@
+"""Restores the VXLAN forwarding (FDB) entries that the Engine loses from overlay networks."""

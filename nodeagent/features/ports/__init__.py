@@ -1,0 +1,1 @@
+"""Firewall rules for published ports and for the ports of the cluster itself."""

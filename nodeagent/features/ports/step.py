@@ -1,0 +1,233 @@
+"""The step `ports`: what containers publish answers only those whom the spec names.
+
+The Engine forwards published ports past any firewall of the machine (moby #22054). So tables of
+nftables that are nobody else's drop what is not meant, whatever the others accept. They open
+nothing. `nodeagent-ports.service` has them from before the Engine's start, without the agent;
+docs/decisions/0025 has the reasons. The same tables close the cluster's own ports
+(cluster_ports.py). Where the spec asks for neither, none of the files is there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import ipaddress
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from importlib import resources
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.converge.changes import (
+    Change,
+    DisableUnit,
+    ReloadUnits,
+    RemoveFile,
+    RemoveTree,
+    RestartUnit,
+    WriteFile,
+    WriteSecret,
+)
+from nodeagent.converge.plan import Plan, Step, block, change, done
+from nodeagent.errors import HostError, Secret
+from nodeagent.features.ports import cluster_ports
+from nodeagent.features.ports.cluster_ports import IPV4
+from nodeagent.machine.model import Unit
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.address import address_of, interface_of
+from nodeagent.spec.spec import Ports, Spec
+from nodeagent.steps.node import service_prerequisites
+
+NFT = Path("/usr/sbin/nft")
+RULES = cluster_ports.RULES
+_SCRIPT = paths.PORTS / "tables.sh"
+_UNIT = paths.UNITS / paths.PORTS_UNIT
+_DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
+_SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
+_NODES = "# nodes:"  # the line of RULES that has their addresses
+_BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
+OPEN = "all that containers publish is open, for the spec has no ports.public"
+CLOSED = "the cluster's own ports answer only its nodes"
+
+
+@dataclass(frozen=True)
+class PortsState:
+    """The step's files, and what its rules are made of."""
+
+    files: Mapping[Path, str | None] = field(repr=False)  # the rules may have a port knock
+    is_unread: bool  # they have changed since the unit's last start
+    unit: Unit = Unit("not-found", "inactive")
+    journal: tuple[str, ...] = ()
+    are_units_unread: bool = False  # by systemd
+    has_nft: bool = True
+    interface: str = ""  # with the cluster address
+    nodes: frozenset[str] = frozenset()  # the cluster's addresses
+    other_bridges: tuple[str, ...] = ()  # named like the Engine's, and leading to other machines
+    senders: cluster_ports.Senders | None = None  # where the cluster's ports are closed
+
+
+def needs_rules(ports: Ports) -> bool:
+    return ports.public is not None or ports.is_cluster_closed
+
+
+def observe(spec: Spec, host: Host) -> PortsState | None:
+    """Return None where the spec asks for nothing, and nothing is left of an earlier one."""
+    is_unread = host.files.exists(paths.PORTS_UNREAD)
+    if not needs_rules(spec.ports) and not is_unread and not host.files.exists(_SCRIPT):
+        return None
+    files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
+    unit, journal = service_prerequisites.look(paths.PORTS_UNIT, host)
+    if not needs_rules(spec.ports):
+        return PortsState(files, is_unread, unit)
+    interfaces = host.network.interfaces()
+    names = {interface.name for interface in interfaces} | set(host.network.uplinks())
+    return PortsState(
+        files,
+        is_unread,
+        unit,
+        journal,
+        are_units_unread=host.files.exists(paths.PORTS_UNITS_UNREAD),
+        has_nft=host.files.exists(NFT),
+        interface=interface_of(address_of(spec, host), interfaces),
+        nodes=_nodes(host, files[RULES] or ""),
+        other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
+        senders=cluster_ports.observe(spec, host) if spec.ports.is_cluster_closed else None,
+    )
+
+
+def _nodes(host: Host, rules: str) -> frozenset[str]:
+    """Return the members' addresses; those known before stay while Consul cannot say."""
+    known = re.findall(rf"^{_NODES}(.*)$", rules, re.MULTILINE)
+    addresses = set(" ".join(known).split())
+    with contextlib.suppress(HostError):
+        members = host.consul.members()
+        if any(member.server and member.alive for member in members) and host.consul.leader():
+            addresses = {member.address for member in members if member.alive}
+    return frozenset(filter(IPV4.fullmatch, addresses))
+
+
+def diff(spec: Spec, state: PortsState | None) -> Plan:
+    if state is None or not needs_rules(spec.ports):
+        return undo(spec, state)
+    if not state.has_nft:
+        key = "cluster" if spec.ports.public is None else "public"
+        return block(f"ports.{key} needs {NFT}", fix="apt-get install nftables")
+    wanted = {**_fixed_files(), RULES: _rules_file(spec, state)}
+    stale = [path for path, text in wanted.items() if state.files[path] != text]
+    if stale:
+        writes: list[Change] = [WriteFile(path, wanted[path], 0o644) for path in stale]
+        if RULES in stale:  # the last of them
+            writes[-1] = WriteSecret(RULES, Secret(wanted[RULES]))
+        reload = [] if stale == [RULES] else [WriteFile(paths.PORTS_UNITS_UNREAD, "", 0o600)]
+        return change(*reload, WriteFile(paths.PORTS_UNREAD, "", 0o600), *writes)
+    if state.are_units_unread:
+        return change(ReloadUnits(), RemoveFile(paths.PORTS_UNITS_UNREAD))
+    if state.is_unread and not state.unit.has_failed:  # else systemd starts it again by itself
+        restart = RestartUnit(paths.PORTS_UNIT, "its rules changed")
+        return change(restart, RemoveFile(paths.PORTS_UNREAD))
+    summary = sentence(spec.ports)
+    if state.senders is not None:
+        summary += f"; {CLOSED}"
+    return service_prerequisites.runs(paths.PORTS_UNIT, state.unit, state.journal) or done(summary)
+
+
+def undo(_spec: Spec, state: PortsState | None) -> Plan:
+    """Remove the rules, which the unit does at its end without their file, and then all files."""
+    if state is None or not (state.is_unread or any(state.files.values())):
+        return done(OPEN)
+    changes: list[Change] = [WriteFile(paths.PORTS_UNREAD, "", 0o600)]
+    if state.files[_UNIT] is not None and state.files[_SCRIPT] is not None:
+        changes += [RemoveFile(_DROP_IN), ReloadUnits(), RemoveFile(RULES)]
+        changes += [_RemoveTables(), DisableUnit(paths.PORTS_UNIT)]
+    removals = (RemoveFile(_DROP_IN), RemoveFile(_UNIT), RemoveTree(paths.PORTS))
+    return change(*changes, *removals, ReloadUnits(), RemoveFile(paths.PORTS_UNREAD))
+
+
+@dataclass(frozen=True)
+class _RemoveTables:
+    """The unit may be stopped, and have left its table. Without rules its start fails, too late."""
+
+    def __str__(self) -> str:
+        return "open all ports again"
+
+    def apply(self, host: Host) -> None:
+        with contextlib.suppress(HostError):
+            RestartUnit(paths.PORTS_UNIT, "").apply(host)
+
+
+@functools.cache
+def _fixed_files() -> dict[Path, str]:
+    directory = resources.files("nodeagent") / "data/ports"
+    return {path: (directory / name).read_text("utf-8") for path, name in _SOURCES.items()}
+
+
+def sentence(ports: Ports) -> str:
+    """Say who reaches what containers publish."""
+    if ports.public is None:
+        return OPEN
+    others = " and ".join(("the cluster", *ports.networks))
+    if not ports.public:
+        return f"what containers publish is open only to {others}"
+    return f"published {', '.join(ports.public)}: open to all; others: only to {others}"
+
+
+def _rules_file(spec: Spec, state: PortsState) -> str:
+    text = "# Written by nodeagent, from `ports` in the spec.\n"
+    if spec.ports.public is not None:
+        text += rules(spec.ports, state)
+    if state.senders is not None:
+        text += "".join(f"{line}\n" for line in cluster_ports.rules(spec, state.senders))
+    return text
+
+
+def rules(ports: Ports, state: PortsState) -> str:
+    """Return the chains for published ports; data/ports/tables.sh adds the rule for docker-proxy.
+
+    `published` gets what is for a published port from a stranger. The port is the one he asked for.
+    """
+    trusted = []
+    if state.nodes:
+        trusted.append(f'iifname "{state.interface}" ip saddr {_set(state.nodes)} accept')
+    for network in ports.networks:
+        family = "ip" if ipaddress.ip_network(network).version == 4 else "ip6"
+        trusted.append(f"{family} saddr {network} accept")
+    names = [f'"{name}"' for name in state.other_bridges]
+    only_engines = f" iifname != {_set(names)}" if names else ""
+    trusted += [f"iifname {_BRIDGES} accept", f'iifname "br-*"{only_engines} accept']
+    public = []
+    for entry in ports.public or ():
+        numbers, _, protocol = entry.partition("/")
+        for each in (protocol,) if protocol else ("tcp", "udp"):
+            public.append(f"meta l4proto {each} ct original proto-dst {numbers} accept")
+    swarm_ports = (paths.SWARM_MANAGER_PORT, paths.VXLAN_PORT, paths.ENGINE_GOSSIP_PORT)
+    known = "ct state established,related accept"
+    chains = {
+        "trusted": trusted,
+        "published": ["jump trusted", *public, "drop"],
+        "unpublished": ["jump trusted", "drop"],
+        "forward": [
+            "type filter hook forward priority -10",
+            known,
+            "ct status dnat goto published",
+            f"oifname {_BRIDGES} goto unpublished",
+            f'oifname "br-*"{only_engines.replace("iifname", "oifname")} goto unpublished',
+        ],
+        "input": [
+            "type filter hook input priority -10",
+            known,
+            'iifname "lo" accept',
+            f"meta l4proto {{ tcp, udp }} th dport {_set(map(str, swarm_ports))} accept",
+        ],
+    }
+    lines = [" ".join((_NODES, *sorted(state.nodes)))]
+    for name, chain in chains.items():
+        lines += [f"chain {name} {{", *(f"    {rule}" for rule in chain), "}"]
+    return "\n".join(lines) + "\n"
+
+
+def _set(elements: Iterable[str]) -> str:
+    return f"{{ {', '.join(sorted(elements))} }}"
+
+
+STEP = Step("ports", requires=("identity",), observe=observe, diff=diff, undo=undo)

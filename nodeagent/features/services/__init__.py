@@ -1,0 +1,1 @@
+"""Service discovery: containers that publish a port are registered in Consul."""

@@ -1,0 +1,65 @@
+"""Which newer packages a machine gets, of all that its package sources have.
+
+An Engine stays within its major version, until the spec names another: Docker 29 no longer spoke
+the API of many programs that people ran beside it. So do containerd and runc, which come with it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from nodeagent.features.updates.step import ENGINE_PACKAGES
+from nodeagent.machine.package_manager import Updater, Upgrade
+from nodeagent.machine.versions import numbers
+from nodeagent.spec.spec import Updates
+
+
+@dataclass(frozen=True)
+class DuePackages:
+    """What the machine gets, and what it could have."""
+
+    upgrades: tuple[Upgrade, ...] = ()
+    held: tuple[str, ...] = ()  # a sentence for each package of the Engine's that it goes without
+
+
+def look(updates: Updates, updater: Updater) -> DuePackages:
+    """Ask the package sources; raises HostError where they do not answer."""
+    upgrades = []
+    held = []
+    for newest in updater.upgrades():
+        is_engines = newest.name in ENGINE_PACKAGES
+        is_wanted = newest.is_security and "security" in updates.packages
+        if not is_wanted and not (is_engines and "engine" in updates.packages):
+            continue
+        if not is_engines or _may_be_taken(updates, newest):
+            upgrades.append(newest)
+            continue
+        version = without_epoch(newest.new)
+        held.append(f"{newest.name} {version} is another major version (for it: updates.engine)")
+        for version in updater.newer_versions(newest.name):  # the newest first
+            upgrade = replace(newest, new=version)
+            if _may_be_taken(updates, upgrade):
+                upgrades.append(upgrade)
+                break
+    if "engine" in updates.packages:
+        kept = set(updater.kept_back())
+        for name in filter(kept.__contains__, ENGINE_PACKAGES):
+            held.append(f"apt keeps {name} back (apt-get --simulate install {name} says why)")
+    return DuePackages(tuple(upgrades), tuple(held))
+
+
+def _may_be_taken(updates: Updates, upgrade: Upgrade) -> bool:
+    if updates.engine is None:
+        return major(upgrade.new) == major(upgrade.old)
+    is_engine_itself = upgrade.name.startswith("docker")
+    return not is_engine_itself or major(upgrade.new) <= updates.engine
+
+
+def major(version: str) -> int:
+    """Return 28 for Docker's `5:28.5.2-1~debian.13~trixie`; 0 for a version without a number."""
+    return next(iter(numbers(without_epoch(version))), 0)
+
+
+def without_epoch(version: str) -> str:
+    """Return a version without the number that Debian sorts by first (deb-version(7))."""
+    return version.rpartition(":")[2]

@@ -1,0 +1,200 @@
+"""A running Swarm as it was found: whether it can be adopted, as what cluster, and in words."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from nodeagent import paths
+from nodeagent.errors import RefusedError
+from nodeagent.machine.dockerd_flags import version_of
+from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.terminal_text import one_line
+from nodeagent.operations.adoption.inspect_machine import Found
+from nodeagent.operations.provision.machine_list import Target
+from nodeagent.operations.provision.preflight import OLDEST_PYTHON
+from nodeagent.spec import engine_options
+from nodeagent.spec.spec import NEW_IMAGE, Cluster, Consul, Swarm
+from nodeagent.steps.engine import step as engine
+from nodeagent.steps.node import dns
+from nodeagent.steps.node.identity import NODE_NAME
+
+CONSULS_PORTS = (8300, 8301, 8500, 8503, 8600)
+OFFSETS = (0, 1000, 2000, 3000)
+OTHER_DOMAIN = "nodeagent"  # beside a Consul of the owner's, whose names stay its own
+MOST_SERVERS = 9
+
+
+@dataclass(frozen=True)
+class Member:
+    """A node of the Swarm that was reached."""
+
+    target: Target
+    found: Found
+    entry: SwarmNode
+
+    @property
+    def name(self) -> str:
+        return self.target.name
+
+    @property
+    def is_server(self) -> bool:
+        return self.target.role == "server"
+
+
+@dataclass(frozen=True)
+class Survey:
+    """The Swarm, by one of its managers, and its machines."""
+
+    manager: Found
+    members: Sequence[Member]  # servers first
+    left_out: Mapping[str, str]  # why, by the node's id
+
+    @property
+    def servers(self) -> list[Member]:
+        return [member for member in self.members if member.is_server]
+
+    @property
+    def new_members(self) -> list[Member]:
+        return [member for member in self.members if not member.found.is_node]
+
+    @property
+    def is_in_one_network(self) -> bool:
+        return len({each.found.addresses.get(each.target.address) for each in self.members}) == 1
+
+    def check(self, cluster: str) -> None:
+        """Raise RefusedError with all that keeps this Swarm from being adopted."""
+        obstacles = [each for member in self.members for each in _obstacles(member, cluster)]
+        for name, count in Counter(member.name for member in self.members).items():
+            if count > 1:
+                obstacles.append(f"{count} nodes are called {name}: hostnamectl set-hostname NAME")
+        for node in self.manager.nodes:
+            if node.is_reachable and node.id in self.left_out:
+                obstacles.append(f"the manager {node.name} is {self.left_out[node.id]}")
+        if len(self.servers) > MOST_SERVERS:
+            obstacles.append(f"a cluster has {MOST_SERVERS} servers at most: docker node demote")
+        if obstacles:
+            raise RefusedError("; ".join(obstacles))
+
+    def cluster(self, name: str) -> Cluster:
+        """Return the cluster of these machines; raises RefusedError where Consul has no ports."""
+        taken = {port for member in self.new_members for port in member.found.ports}
+        free = [n for n in OFFSETS if taken.isdisjoint(port + n for port in CONSULS_PORTS)]
+        if not free:
+            raise RefusedError(
+                f"Consul's ports are taken: write {name}/cluster.yaml with consul.port_offset"
+            )
+        first = self.servers[0]
+        return Cluster(
+            cluster=name,
+            servers=len(self.servers),
+            address=first.found.addresses[first.target.address],
+            join=tuple(server.target.address for server in self.servers),
+            domain=OTHER_DOMAIN if free[0] else Cluster.domain,
+            consul=Consul(image=NEW_IMAGE, port_offset=free[0] or None),
+            swarm=Swarm(mode="native"),
+        )
+
+    def paragraphs(self, cluster: Cluster | None) -> Iterator[str]:
+        """Yield what was found, and what is done and is not; `cluster` is None once it runs."""
+        manager = self.manager
+        yield f"Swarm {manager.swarm_id}; nodes: {len(manager.nodes)}, services: {manager.services}"
+        for member in self.members:
+            yield f"  {_describe(member)}"
+        for node in manager.nodes:
+            if node.id in self.left_out:
+                yield one_line(f"  {node.name}: left out, for it is {self.left_out[node.id]}")
+        if self.new_members:
+            yield (
+                "Now: each gets nodeagent and a Consul, one after another. Managers become "
+                "servers, and take backups. Old images go when a disk gets short."
+            )
+            yield (
+                "Not changed: the Swarm's id, tokens, addresses and labels, its services and "
+                "tasks, and the Engines and their options."
+            )
+        if cluster is not None:
+            yield from _later(self.members, cluster)
+        yield from self._remarks(cluster)
+
+    def _remarks(self, cluster: Cluster | None) -> Iterator[str]:
+        if cluster is not None and cluster.consul.port_offset:
+            yield (
+                f"Consul's usual ports are taken, so the cluster's are {cluster.consul.port_offset}"
+                f" higher, and its names end in .{cluster.domain}."
+            )
+        if len(self.servers) == 2:
+            yield "Two managers can spare none: promote a third one first, or add a server later."
+        if self.manager.has_autolock:
+            yield "Autolock stays on: after a reboot, a manager waits for `docker swarm unlock`."
+        names = {member.name for member in self.members}
+        for node in self.manager.nodes:
+            if node.id in self.left_out and node.name in names and node.state == "down":
+                yield f"The old entry of {node.name}, which is down, will be removed."
+            elif node.role == "manager" and not node.is_reachable:
+                yield one_line(
+                    f"{node.name} still counts in the quorum. If it is gone for good: "
+                    f"docker node demote {node.id}"
+                )
+        for member in self.members:
+            if member.entry.address != member.target.address:
+                yield (
+                    f"{member.name} stays at {one_line(member.entry.address)} in the Swarm, so it "
+                    "can have no labels from its spec."
+                )
+
+
+def _describe(member: Member) -> str:
+    found = member.found
+    state = f"a {member.target.role} already" if found.is_node else f"to be a {member.target.role}"
+    return (
+        f"{member.name} at {member.target.address}: {state}; Engine {found.engine}, "
+        f"containers: {found.containers}"
+    )
+
+
+def _obstacles(member: Member, cluster: str) -> Iterator[str]:
+    name, found = member.name, member.found
+    if found.cluster not in ("", cluster):
+        yield f"{name} is a node of cluster {found.cluster}"
+    if not re.fullmatch(NODE_NAME, name):
+        yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
+    if found.python < OLDEST_PYTHON:
+        yield f"{name} has Python {found.python[0]}.{found.python[1]}, and needs 3.10 or newer"
+    if version_of(found.engine) < engine.OLDEST:
+        yield f"{name} has Docker Engine {found.engine}, and needs 20.10 or newer"
+    if found.is_snap:
+        yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"
+    if member.target.address not in found.addresses:
+        yield (
+            f"{name} has no address {member.target.address}: in a list of the machines, give it "
+            "one of its own that the others reach, as the third word of its line"
+        )
+    if member.is_server and not found.is_node and paths.SWARM_MANAGER_PORT not in found.ports:
+        yield f"the manager {name} does not listen on port {paths.SWARM_MANAGER_PORT}"
+
+
+def _later(members: Sequence[Member], cluster: Cluster) -> Iterator[str]:
+    names_by_options: dict[str, list[str]] = {}
+    for member in members:
+        names_by_options.setdefault(_options(member.found, cluster), []).append(member.name)
+    yield (
+        "Later, with --options: names in Consul resolve, containers are kept from the metadata "
+        "service, and each Engine is restarted, drained, for these options:"
+    )
+    for options, names in names_by_options.items():
+        yield f"  {', '.join(names)}: {options}"
+
+
+def _options(found: Found, cluster: Cluster) -> str:
+    """Return the options that daemon.json would get; the Engine's flags may spare it some."""
+    try:
+        present = engine_options.parse(found.daemon_json or None)
+    except ValueError:
+        return "its daemon.json cannot be read"
+    record = engine_options.Record.parse(None)
+    merged = engine_options.merge(cluster.engine, (dns.ADDRESS,), present, record, {}, {})
+    names = [name for name, value in merged.options.items() if present.get(name) != value]
+    return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

@@ -1,0 +1,299 @@
+"""What a node looks at before it leaves its cluster, or the role or the name that it had there.
+
+Every run starts from what is there, so that it can go on where an earlier one was killed:
+
+- The node's record (identity.json) says that it is in a cluster; it is removed last of all.
+- Consul's container, or its enabled unit, means that Consul has not left its cluster yet.
+- The key `nodes/NODE/leaving` in Consul holds what this node and the servers have told each other.
+
+See `docs/decisions/0016-leaving-by-what-is-there.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from nodeagent import paths
+from nodeagent.converge.cluster_changes import CLUSTER_LABEL
+from nodeagent.converge.plan import Step
+from nodeagent.errors import HostError, SpecError
+from nodeagent.features.drain.drain_client import Drainer
+from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.secrets import ServerSecrets, load
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.classic import engine_port, membership
+from nodeagent.steps.consul import consul_config
+from nodeagent.steps.engine import step as engine
+from nodeagent.steps.node.identity import former_name, recorded_role
+from nodeagent.steps.records import swarm_record
+from nodeagent.steps.swarm import swarm_nodes
+
+# Files about a cluster that this node is in no more, beside its record.
+CLUSTER_FILES = (
+    paths.SWARM_MODE,
+    paths.NODE_TOKEN,
+    paths.ENGINE_REQUEST,
+    paths.ENGINE_SIGNED,
+    paths.ADOPTED,
+)
+
+# What the System Engine runs for a cluster.
+_CONTAINERS = (consul_config.CONTAINER, membership.JOIN, membership.MANAGER)
+
+_NO_UNIT = Unit("not-found", "inactive")
+
+
+@dataclass(frozen=True)
+class DepartureState:
+    """This node's part in its cluster; some fields are empty where nobody could be asked."""
+
+    node: str  # its name in the cluster
+    identity: str | None  # the text of identity.json; None: it is in no cluster
+    role: str  # server | worker: what it has been in its cluster
+    agent: Unit
+    new_name: str = ""  # of a worker whose machine was renamed
+    now_s: float = 0.0  # since 1970
+
+    swarm: SwarmInfo | None = None  # None: the Engine does not answer
+    nodes: tuple[SwarmNode, ...] | None = None  # None: no manager, or one without a quorum
+    tasks: int = 0  # of services, on this node; as a manager counts them
+    has_tasks: bool = False  # by its own Engine
+    engine_parts: tuple[tuple[Step, Any], ...] = ()  # a classic Swarm's steps, and what they see
+
+    system_engine: Unit = _NO_UNIT
+    containers: Mapping[str, str] = field(default_factory=dict)  # the System Engine's, with status
+    is_hidden: bool = False  # the containers are not known: the System Engine does not answer
+    consul_unit: Unit = _NO_UNIT
+
+    consul_answers: bool = False
+    leader: str = ""  # Consul's; "" also while the first one of a new cluster makes its tokens
+    voters: tuple[str, ...] = ()  # Consul's servers with a vote; only for a server
+    alive: tuple[str, ...] = ()  # Consul's servers that answer; only for a server
+    entries: Entries | None = None  # None: no leader, or it does not know our token
+    machine: str = ""  # Consul's id of this node, where a server could move its tasks
+    services: tuple[str, ...] = ()  # ids of what this node has registered in Consul
+
+    consul_data: tuple[str, ...] = ()  # names in Consul's data directory
+    cluster_files: tuple[str, ...] = ()  # those of CLUSTER_FILES that are there
+    secrets: ServerSecrets | None = field(default=None, repr=False)  # only for a server
+    problem: str = ""  # why the secrets of a server cannot be read
+    secrets_copies: tuple[str, ...] = ()  # names of earlier secrets.json, kept by changes of it
+    kept: tuple[str, ...] = ()  # directories where `recover` or a copied disk left a server's data
+
+    @property
+    def was_server(self) -> bool:
+        return self.role == "server"
+
+    @property
+    def own(self) -> SwarmNode | None:
+        """This node as the managers list it."""
+        if self.swarm is None or self.nodes is None:
+            return None
+        return swarm_nodes.by_id(self.nodes, self.swarm.node_id)
+
+    @property
+    def has_consul(self) -> bool:
+        """Whether there is a Consul here that may still be a member of its cluster."""
+        if consul_config.CONTAINER in self.containers:
+            return True
+        return self.consul_unit.enabled == "enabled"
+
+    def entry(self, key: str) -> Entry:
+        """Return a key of Consul's KV; ABSENT if it is not there, or Consul could not be asked."""
+        if self.entries is None:
+            return ABSENT
+        return self.entries.get(key, ABSENT)
+
+
+def observe(spec: Spec, host: Host) -> DepartureState:
+    state = _observe_machine(spec, host)
+    state = _with_containers(host, state)
+    state = _with_engine_parts(spec, host, state)
+    is_or_was_server = spec.is_server or state.was_server
+    if spec.is_secured and is_or_was_server:
+        state = _with_secrets(host, state)
+    state = _with_swarm_nodes(host, state)
+    state = _with_consul(spec, host, state)
+    if state.swarm is None:
+        return state
+    if _is_clusters_swarm(spec, host, state, state.swarm):
+        return _with_tasks(spec, host, state)
+    return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # the owner's: it stays in that
+
+
+def _observe_machine(spec: Spec, host: Host) -> DepartureState:
+    """Read this machine's own files and units, and ask its Engine."""
+    engine_info = host.engine.info()
+    identity = host.files.read(paths.IDENTITY)
+    host_name = host.network.hostname()
+    old_name = former_name(spec, host)
+    return DepartureState(
+        node=old_name or host_name,
+        new_name=host_name if old_name else "",
+        identity=identity,
+        role=recorded_role(identity) or spec.role,
+        agent=host.systemd.unit(paths.AGENT_UNIT),
+        swarm=engine_info.swarm if engine_info else None,
+        system_engine=host.systemd.unit(paths.SYSTEM_ENGINE_UNIT),
+        consul_unit=host.systemd.unit(paths.CONSUL_UNIT),
+        consul_data=host.files.names(paths.CONSUL_DATA),
+        cluster_files=_cluster_files(host),
+        secrets_copies=_secrets_copies(host),
+        kept=_kept_directories(host),
+        now_s=host.clock.now(),
+    )
+
+
+def _cluster_files(host: Host) -> tuple[str, ...]:
+    files = [str(path) for path in CLUSTER_FILES if host.files.exists(path)]
+    return tuple(files)
+
+
+def _secrets_copies(host: Host) -> tuple[str, ...]:
+    originals = host.files.names(paths.ORIGINALS)
+    prefix = f"{paths.SECRETS.name}."
+    copies = [name for name in originals if name.startswith(prefix)]
+    return tuple(copies)
+
+
+def _kept_directories(host: Host) -> tuple[str, ...]:
+    kept = []
+    for directory in (paths.COLD, paths.ASIDE):
+        if host.files.names(directory):
+            kept.append(str(directory))
+    return tuple(kept)
+
+
+def _with_containers(host: Host, state: DepartureState) -> DepartureState:
+    unit = state.system_engine
+    if not unit.is_active or host.system_engine.info() is None:
+        is_noted = host.files.exists(paths.CONSUL_IN_ENGINE)
+        is_hidden = unit.exists and (unit.enabled == "enabled" or is_noted)
+        return replace(state, is_hidden=is_hidden)
+    containers = {}
+    for name in _CONTAINERS:
+        container = host.system_engine.container(name)
+        if container is not None:
+            containers[name] = container.status
+    return replace(state, containers=containers)
+
+
+def _with_engine_parts(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+    """In a classic Swarm, add what the steps see that gave the Engine its port and its options."""
+    recorded_mode = host.files.read(paths.SWARM_MODE) or ""
+    if recorded_mode.strip() != "classic":
+        return state
+    native_spec = out_of_classic(spec)
+    engine_parts = []
+    for step in (engine_port.STEP, engine.STEP):
+        step_state = step.observe(native_spec, host)
+        engine_parts.append((step, step_state))
+    return replace(state, engine_parts=tuple(engine_parts))
+
+
+def _with_secrets(host: Host, state: DepartureState) -> DepartureState:
+    try:
+        secrets = load(paths.SECRETS, "server", host.files, host.pki)
+    except SpecError as error:
+        problem = error.problems[0]._replace(hint="")
+        return replace(state, problem=str(problem))
+    if not isinstance(secrets, ServerSecrets):
+        return state
+    return replace(state, secrets=secrets)
+
+
+def _with_swarm_nodes(host: Host, state: DepartureState) -> DepartureState:
+    if state.swarm is None or not state.swarm.is_manager:
+        return state
+    try:
+        tasks = host.engine.swarm_tasks(state.swarm.node_id)
+        nodes = host.engine.swarm_nodes()
+    except HostError:
+        return state  # the managers have no quorum, or this one is just being demoted
+    return replace(state, nodes=nodes, tasks=tasks)
+
+
+def _with_consul(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+    if not state.has_consul:
+        return state
+    agent = host.consul.self()
+    if agent is None:
+        return state
+    state = replace(state, consul_answers=True)
+    leader = host.consul.leader()
+    if not leader:
+        return state
+    if spec.is_secured:
+        is_token_known = host.consul.knows_token()
+        if is_token_known is None:
+            return state
+        if not is_token_known:
+            return replace(state, leader=leader)
+    entries = host.consul.get(spec.key_prefix)
+    services = host.consul.services()
+    state = replace(
+        state,
+        leader=leader,
+        entries=entries,
+        services=tuple(sorted(services)),
+    )
+    if agent.server:
+        return _with_consul_servers(host, state)
+    return state
+
+
+def _with_tasks(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+    drainer = Drainer(spec, host, state.node)
+    if state.entries is None or not state.agent.is_active or not drainer.has_able_server():
+        return state
+    return replace(state, has_tasks=host.engine.has_tasks(), machine=drainer.machine())
+
+
+def _with_consul_servers(host: Host, state: DepartureState) -> DepartureState:
+    members = host.consul.members()
+    servers = [member for member in members if member.server]
+    alive = [server.name for server in servers if server.alive]
+    voters = host.consul.voters()
+    return replace(
+        state,
+        voters=tuple(voters.values()),
+        alive=tuple(alive),
+    )
+
+
+def out_of_classic(spec: Spec) -> Spec:
+    """Return the spec of the same node in a native Swarm, which has nothing of a classic one.
+
+    The steps `port` and `engine` undo their part by it without the cluster's keys and tokens, which
+    may be gone already.
+    """
+    native_swarm = replace(spec.swarm, mode="native")
+    return replace(spec, swarm=native_swarm)
+
+
+def _is_clusters_swarm(spec: Spec, host: Host, state: DepartureState, swarm: SwarmInfo) -> bool:
+    """Whether this Engine's Swarm is the cluster's, and not one of the machine's owner."""
+    keys = swarm_record.Keys.of(spec)
+    record = state.entry(keys.worker_entry)
+    if swarm.cluster_id in record.value:  # also where a join never ended, and there is no id yet
+        return True
+    if swarm.labels.get(CLUSTER_LABEL) == spec.cluster:
+        return True
+    return is_registered(host, swarm)
+
+
+def is_registered(host: Host, swarm: SwarmInfo) -> bool:
+    """Whether this node told its cluster the id that its Engine has in this Swarm.
+
+    Consul's agent keeps what it registers on disk, so this needs neither Consul nor a quorum.
+    """
+    services = paths.CONSUL_DATA / "services"
+    for name in host.files.names(services):
+        file = services / name
+        registration = host.files.read(file) or ""
+        if swarm.node_id in registration:
+            return True
+    return False

@@ -1,0 +1,215 @@
+"""This node leaves its cluster (`nodeagent leave`).
+
+Other nodes take its place first: its tasks move, its votes go, and only then does it leave the
+Swarm, and Consul last, because it speaks to the servers through Consul. The order stands in `diff`.
+
+Its tasks move without a gap where a server can do that (`steps/drain/`). In any case, a worker asks
+the servers to drain it, and they say when no task is left on it. A server drains itself and gives
+up its part in the managers' quorum. `--without-quorum` is for a cluster that does not answer any
+more, or that would lose its quorum without this node.
+
+`departure_state.py` has what is observed, and `departure.py` what a node also does when it changes
+its role or its name (`role_change.py`, the step `role` of the agent's loop).
+"""
+
+from __future__ import annotations
+
+import functools
+
+from nodeagent import paths
+from nodeagent.converge.changes import (
+    Change,
+    DisableUnit,
+    Keep,
+    RemoveContainer,
+    RemoveFile,
+    RemoveTree,
+)
+from nodeagent.converge.cluster_changes import ChangeSwarmNode, LeaveSwarm, UpdateRecord
+from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.operations.leave import departure, role_change
+from nodeagent.operations.leave.departure_state import CLUSTER_FILES, DepartureState, observe
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.consul import consul_config
+from nodeagent.steps.records.drain_records import LEAVE, Answer, Request
+from nodeagent.steps.records.kv_keys import Keys
+
+_ALL_THE_SAME = "nodeagent leave --without-quorum"
+_LEAVE = LeaveSwarm("this node leaves its cluster")
+
+
+def diff(
+    spec: Spec, state: DepartureState, *, without_quorum: bool = False, attempt: str = "1"
+) -> Plan:
+    """Leave the cluster: the Swarm first, then Consul, and this node's record last.
+
+    `attempt` is a number that tells this run from earlier ones.
+    """
+    if state.identity is None:
+        return done(
+            f"this node is in no cluster; its Engine keeps running, and {paths.SECRETS} stays"
+        )
+    return (
+        _prepare(spec, state, without_quorum=without_quorum)
+        or (None if without_quorum else _move_tasks(spec, state, attempt))
+        or _stop_agent(state)
+        or _leave_swarm(spec, state, without_quorum=without_quorum)
+        or _undo_classic_swarm(spec, state)
+        or _tell_servers(spec, state)
+        or departure.leave_consul(state)
+        or _forget_cluster(state)
+    )
+
+
+def _prepare(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+    """Have the quorum spare this node, and everybody there whom leaving takes."""
+    if without_quorum:
+        return departure.start_system_engine(state)
+    return (
+        departure.keep_quorum(spec, state, f"{departure.MORE_SERVERS}; or {_ALL_THE_SAME}")
+        or departure.start_system_engine(state)
+        or departure.start_consul(state, f"; to leave anyway: {_ALL_THE_SAME}")
+    )
+
+
+def _move_tasks(spec: Spec, state: DepartureState, attempt: str) -> Plan | None:
+    """Have this node's tasks run elsewhere, while it is still a member like any other."""
+    if not state.machine:
+        return None
+    keys = Keys(spec.key_prefix)
+    asked = state.entry(keys.drain(state.node))
+    request = Request(attempt, LEAVE, state.machine)
+    if Request.parse(asked.value) != request:
+        if not state.has_tasks:
+            return None
+        reason = "ask the servers to start this node's tasks on others"
+        return change(UpdateRecord(keys.drain(state.node), request.dump(), asked.index, reason))
+    answer = Answer.parse(state.entry(keys.drained(state.node)).value)
+    if answer is None or answer.id != attempt:
+        return wait("a server to move this node's tasks")
+    if answer.state == "stopped":
+        return block(answer.sentence, fix="correct that; or first: nodeagent drain --force")
+    return None if answer.state == "done" else wait(answer.sentence.removeprefix("waiting for "))
+
+
+def _stop_agent(state: DepartureState) -> Plan | None:
+    """Stop the agent's loop, which would join the cluster again."""
+    agent = state.agent
+    has_ended = agent.active in ("inactive", "failed")
+    if has_ended and agent.enabled != "enabled":
+        return None
+    return change(DisableUnit(paths.AGENT_UNIT))
+
+
+def _leave_swarm(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+    """Drain, demote, leave; None once this Engine is in no Swarm."""
+    if state.swarm is None:
+        if without_quorum:
+            return None
+        return wait("docker.service to answer on its socket")
+    if state.swarm.state == "inactive":
+        return None
+    if state.swarm.is_manager:
+        return _leave_swarm_as_manager(spec, state, without_quorum=without_quorum)
+    notice = departure.read_notice(spec, state)
+    if notice.phase == "drained" or without_quorum:  # the Swarm moves its tasks when it is gone
+        return change(_LEAVE)
+    if state.entries is None:
+        drain = f"docker node update --availability drain {state.node}"
+        return block(
+            "the servers do not know this node's token any more, so it cannot ask them for "
+            "anything",
+            fix=f"on a server: {drain}; then here: {_ALL_THE_SAME}",
+        )
+    if notice.phase != "asked":
+        reason = "ask the servers to move this node's tasks to others"
+        return departure.write_notice(notice, "asked", reason)
+    return wait("a server to confirm that no task of a service is left on this node")
+
+
+def _leave_swarm_as_manager(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan:
+    """Move this manager's tasks away and have it be a worker, which can leave."""
+    own = state.own
+    notice = departure.read_notice(spec, state)
+    is_noted = notice.phase == "drained"
+    if own is None:
+        if without_quorum:
+            return change(_LEAVE)
+        if is_noted:  # it is demoted, so the managers do not answer its Engine any more
+            return wait(departure.DEMOTION)
+        return wait("the Swarm's managers to have a quorum")
+    if own.availability != "drain":
+        reason = f"drain {own.name}, which leaves"
+        return change(ChangeSwarmNode(own.id, reason, availability="drain"))
+    if state.tasks:
+        return wait(f"{state.tasks} tasks of services to move to other nodes")
+    is_manager = own.role == "manager"
+    if is_manager and not departure.can_demote(state):
+        return change(_LEAVE)  # by --without-quorum: else `keep_quorum` blocks a server
+    if state.entries is not None and not is_noted:
+        reason = "record that this node is drained"
+        return departure.write_notice(notice, "drained", reason)
+    if is_manager:
+        return departure.demote(own)
+    return wait(departure.DEMOTION)
+
+
+def _undo_classic_swarm(spec: Spec, state: DepartureState) -> Plan | None:
+    """Take a classic Swarm's containers and the Engine's options for it from this node.
+
+    The Engine keeps its networks in Consul there, so it cannot go on as it is. The options of a
+    native Swarm stay until `nodeagent reset`.
+    """
+    removals = []
+    for name in state.containers:
+        if name != consul_config.CONTAINER:
+            removals.append(RemoveContainer(name))
+    if removals:
+        return change(*removals)
+    for step, step_state in state.engine_parts:
+        assert step.undo is not None
+        plan = step.undo(spec, step_state)
+        if not plan.is_done:
+            return plan
+    return None
+
+
+def _tell_servers(spec: Spec, state: DepartureState) -> Plan | None:
+    """Take this node's services out of Consul, and say there that it has left."""
+    if state.entries is None:
+        return None
+    if state.services:
+        return departure.deregister_services(state)
+    notice = departure.read_notice(spec, state)
+    if notice.phase == "left":
+        return None
+    reason = "tell the servers that this node has left"
+    return departure.write_notice(notice, "left", reason)
+
+
+def _forget_cluster(state: DepartureState) -> Plan:
+    """Be ready to join any cluster. Consul's data is set aside, and the record goes last."""
+    changes: list[Change] = []
+    unit = state.system_engine
+    is_in_use = unit.enabled == "enabled" or unit.is_active
+    if unit.exists and is_in_use:
+        changes.append(DisableUnit(paths.SYSTEM_ENGINE_UNIT))
+    if state.consul_data:
+        directory = paths.ASIDE / f"consul-{state.now_s:.0f}"
+        changes.append(Keep(paths.CONSUL_DATA, directory))
+    changes.append(RemoveTree(paths.CONSUL_CONFIG.parent))
+    changes.append(RemoveTree(paths.CONSUL_TOKENS))
+    for path in CLUSTER_FILES:
+        if str(path) in state.cluster_files:
+            changes.append(RemoveFile(path))
+    changes.append(RemoveFile(paths.IDENTITY))
+    return change(*changes)
+
+
+TURN = Step("role", requires=(), observe=observe, diff=role_change.settle)
+
+
+def leave(*, without_quorum: bool, attempt: str = "1") -> Step:
+    """Return the one step of `nodeagent leave`."""
+    leave_cluster = functools.partial(diff, without_quorum=without_quorum, attempt=attempt)
+    return Step("leave", requires=(), observe=observe, diff=leave_cluster)

@@ -1,0 +1,93 @@
+"""The files that the owner of a cluster keeps: its keys, and user-data for machines of both roles.
+
+`nodeagent bootstrap` keeps them in a directory of the cluster's name, `nodeagent user-data` in the
+current one. All of them hold keys, so they are written with mode 600.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import get_args
+
+import yaml
+
+from nodeagent.errors import HostError, RefusedError, SpecError
+from nodeagent.machine.protocols import Clock, Files, Pki
+from nodeagent.operations.provision import cloud_config
+from nodeagent.spec import secrets, spec
+from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec.spec import Cluster, Role, Spec
+
+SECRETS = "secrets.json"
+
+
+def keys(file: Path, files: Files, pki: Pki, clock: Clock) -> ServerSecrets:
+    """Return the cluster's keys from `file`; where nothing is there, new ones are written first.
+
+    Raises SpecError when the file is open to others, or wrong.
+    """
+    if not files.exists(file):
+        new_secrets = secrets.new(pki, clock.now())
+        text = secrets.dump(new_secrets)
+        files.write(file, text.reveal(), 0o600)
+    server_secrets = secrets.load(file, "server", files, pki)
+    assert isinstance(server_secrets, ServerSecrets)
+    return server_secrets
+
+
+def write_user_data(
+    cluster: Cluster,
+    directory: Path,
+    server_secrets: ServerSecrets | None,
+    pki: Pki,
+    files: Files,
+    now: float,
+) -> list[Path]:
+    """Write `server.yaml` and `worker.yaml`, for the owner's eyes alone; return their paths.
+
+    `server_secrets` are None for a cluster without security. What an earlier call has written is
+    replaced. Raises RefusedError, with nothing written, where another file has such a name.
+    """
+    texts: dict[Path, str] = {}
+    for role in roles(cluster):
+        secrets_json = None
+        if server_secrets is not None:
+            secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)
+        file = directory / f"{role}.yaml"
+        texts[file] = cloud_config.render(cluster, role, secrets_json)
+    write(texts, files)
+    return list(texts)
+
+
+def write(texts: Mapping[Path, str], files: Files) -> None:
+    """Write user-data in place of older; raises RefusedError before it replaces anything else."""
+    for path in texts:
+        old_text = files.read(path)
+        if old_text is None:
+            continue
+        header = old_text[:200]
+        if cloud_config.MAKER not in header:
+            raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
+    for path, text in texts.items():
+        files.write(path, text, 0o600)
+
+
+def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
+    """Yield the specs in the user-data of these directories; any other file is passed over."""
+    for directory, role in itertools.product(directories, get_args(Role)):
+        path = directory / f"{role}.yaml"
+        try:
+            for file in cloud_config.files_of(files.read(path) or ""):
+                if file.path == str(cloud_config.STAGE / "node.yaml"):
+                    yield spec.parse(file.text, str(path), Spec)
+        except (HostError, SpecError, yaml.YAMLError, KeyError, TypeError, ValueError):
+            continue
+
+
+def roles(cluster: Cluster) -> tuple[Role, ...]:
+    """Return the roles that machines can have by this file: without `join`, the first server's."""
+    if cluster.join:
+        return get_args(Role)
+    return ("server",)

@@ -1,0 +1,102 @@
+"""What strangers can reach and read of a cluster: `bootstrap` closes it, refuses it, or says so."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from nodeagent import paths
+from nodeagent.errors import RefusedError
+from nodeagent.features.ports import step as ports
+from nodeagent.features.ports.cluster_ports import IPV4
+from nodeagent.machine.protocols import Shell
+from nodeagent.operations.provision.machine_list import FactsByName, MachineFacts, Target
+from nodeagent.spec.address import is_public
+from nodeagent.spec.spec import Cluster, server_names
+
+PROBED_PORT = paths.SWARM_MANAGER_PORT  # nobody listens there before there is a Swarm
+MAX_PROBES = 32  # at the same time
+
+
+def with_closed_ports(cluster: Cluster, targets: Sequence[Target]) -> Cluster:
+    """Close the ports of a new cluster on public addresses, unless its owner has chosen."""
+    has_public_address = any(is_public(target.address) for target in targets)
+    if has_public_address and cluster.ports.cluster is None and _can_close(cluster):
+        return replace(cluster, ports=replace(cluster.ports, cluster="closed"))
+    return cluster
+
+
+def _can_close(cluster: Cluster) -> bool:
+    """Whether the spec would allow `ports.cluster: closed`."""
+    return cluster.is_secured and bool(server_names(cluster.join))
+
+
+def check_firewall(
+    shell: Shell, cluster: Cluster, targets: Sequence[Target], facts: FactsByName, place: str
+) -> Iterator[str]:
+    """Raise RefusedError where open ports would answer from outside the cluster's network.
+
+    `place` has the cluster's spec. Yields a line if they will answer here, inside that network.
+    """
+    outside = {target: _outside_addresses(target, facts[target.name]) for target in targets}
+    exposed = _reached(shell, targets, outside.__getitem__)
+    if exposed:
+        closing = f", or set ports.cluster to closed in {place}" if _can_close(cluster) else ""
+        raise RefusedError(
+            f"{exposed} can be reached from here on port {PROBED_PORT}: first create a firewall "
+            f"that lets only the cluster's machines reach each other{closing} (or add --open, if "
+            "they need none)"
+        )
+    reached = _reached(shell, [target for target in targets if target.ssh not in outside[target]])
+    if reached:
+        yield (
+            f"{reached}: no firewall keeps this computer, or others in that private network, from "
+            "the cluster's ports; ports.cluster in the spec can close them"
+        )
+
+
+def _outside_addresses(target: Target, facts: MachineFacts) -> list[str]:
+    """Return where a machine is reached from outside a private network of the cluster."""
+    public = [address for address in facts.addresses if is_public(address)]
+    if target.has_third_word or target.login_address in public:
+        return [target.ssh, *(address for address in public if address != target.login_address)]
+    return public
+
+
+def _reached(
+    shell: Shell,
+    targets: Sequence[Target],
+    addresses: Callable[[Target], list[str]] = lambda target: [target.ssh],
+) -> str:
+    """Return the names of the machines whose probed port answers at one of their addresses."""
+
+    def is_reached(target: Target) -> bool:
+        return any(shell.is_open(address, PROBED_PORT) for address in addresses(target))
+
+    with ThreadPoolExecutor(MAX_PROBES) as pool:
+        answers = zip(targets, pool.map(is_reached, targets), strict=True)
+        return ", ".join(target.name for target, has_answered in answers if has_answered)
+
+
+def report(
+    shell: Shell, cluster: Cluster, targets: Sequence[Target], own_addresses: Sequence[str]
+) -> Iterator[str]:
+    """Yield the lines about a cluster whose nodes are ready; new ones have `own_addresses`."""
+    if cluster.ports.is_cluster_closed:
+        reached = _reached(shell, targets)
+        if reached:
+            yield f"ports: {reached} can still be reached from here on port {PROBED_PORT}"
+        else:
+            yield f"ports: {ports.CLOSED}"
+    addresses = [*cluster.join, *own_addresses]
+    if any(map(is_public, filter(IPV4.fullmatch, addresses))):
+        consul = "" if cluster.is_secured else "Consul's traffic, "
+        yield (
+            f"not encrypted between these public addresses: {consul}ingress, and overlay networks "
+            "without --opt encrypted"
+        )
+        yield (
+            "to use a VPN's interface, make the cluster with each machine's address in the VPN as "
+            "the third word of its line"
+        )

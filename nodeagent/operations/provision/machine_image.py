@@ -1,0 +1,337 @@
+"""Turn a machine into an image from which nodes are cloned.
+
+`bake` prepares what every node of a cluster needs, so that a clone's first boot downloads nothing
+and restarts nothing. `seal` then removes what makes a machine this one, such as its keys and ids,
+and `verify-image` names what is left of that. The two share one table, `_not_to_be_cloned`: a file
+that the program begins to write on nodes has to be added there, unless clones may have it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, fields, replace
+from fnmatch import fnmatch
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.agent.cloned_disk import BESIDE
+from nodeagent.converge.changes import ReloadUnits, RemoveTree, StopUnit, WriteFile
+from nodeagent.converge.cycle import Apply, make, run_cycle
+from nodeagent.converge.plan import Plan, Step, done
+from nodeagent.errors import HostError, RefusedError
+from nodeagent.machine.protocols import Host
+from nodeagent.operations import reset
+from nodeagent.operations.provision import baked_settings
+from nodeagent.operations.provision.cloud_config import STAGE
+from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.steps.classic import membership
+from nodeagent.steps.consul import consul_runtime
+from nodeagent.steps.consul import step as consul
+from nodeagent.steps.consul.consul_state import ConsulState
+from nodeagent.steps.engine import network_db
+from nodeagent.steps.engine import step as engine
+from nodeagent.steps.node import identity, kernel
+from nodeagent.steps.swarm import mode
+
+log = logging.getLogger(__name__)
+
+BAKE_S = 300.0  # how long `bake` tries again what failed, and waits for the Engines
+PAUSE_S = 0.5  # between two tries
+
+# The units that would write again what `seal` removes. The agent is the first to be stopped, as it
+# would start the others.
+_WRITERS = (
+    paths.AGENT_UNIT,
+    paths.ENGINE_SOCKET_UNIT,
+    paths.ENGINE_UNIT,
+    paths.SYSTEM_ENGINE_UNIT,
+    paths.CONSUL_UNIT,
+    "syslog.socket",
+    "rsyslog.service",
+    "systemd-random-seed.service",  # writes its file when it stops: now, and not at the shutdown
+)
+
+
+def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
+    """Prepare on this machine what the cluster's nodes have in common.
+
+    That is Consul's image or program, the Engine's options, and the kernel's command line. For a
+    classic Swarm it is the Swarm's image, too; its Engine options name the node, so they are left
+    to the clones.
+
+    Raises RefusedError when an operator must act, and HostError when it was not done in `BAKE_S`.
+    """
+    shared = {field.name: getattr(cluster, field.name) for field in fields(Cluster)}
+    asked = Spec(**shared, role="worker")  # a spec needs a role, and a cluster file has none
+    asked = consul_runtime.choose(asked, host)
+    swarm_mode = mode.decide(asked, host)
+    steps: tuple[Step, ...] = _BAKED
+    if swarm_mode.is_classic:
+        steps = (*_BAKED, _SWARM)
+    node = replace(
+        asked,
+        address=_some_address(host),
+        swarm=replace(cluster.swarm, mode="native"),  # whose options name no node
+        kernel=replace(cluster.kernel, reboot="never"),  # the clones' first boot is the reboot
+    )
+
+    deadline = host.clock.monotonic() + BAKE_S
+    cycle = run_cycle(node, host, steps, lambda _: None, apply)
+    while not cycle.is_ready:
+        if cycle.is_blocked:
+            raise RefusedError(cycle.sentence)
+        if host.clock.monotonic() > deadline:
+            raise HostError("bake", "this machine", cycle.sentence)
+        host.clock.wait(PAUSE_S)
+        cycle = run_cycle(node, host, steps, lambda _: None, apply)
+    if node.consul.runtime != "unit":  # else clones give the archive to further machines
+        apply(RemoveTree(paths.IMAGES), host)  # of what is loaded or unpacked now
+    drop_in = consul_runtime.missing_drop_in(node, host)
+    if drop_in is not None:
+        apply(drop_in, host)
+        apply(ReloadUnits(), host)
+    record = baked_settings.record(cluster)
+    if host.files.read(paths.BAKED) != record:
+        apply(WriteFile(paths.BAKED, record, 0o600), host)
+
+
+def _some_address(host: Host) -> str:
+    """Return an address of this machine: the steps ask for one, and any will do."""
+    for interface in host.network.interfaces():
+        address = interface.address.partition("/")[0]
+        if not address.startswith("127."):
+            return address
+    raise RefusedError("this machine has no IPv4 address but the loopback's: connect it first")
+
+
+def _has_consul(spec: Spec, state: ConsulState) -> Plan:
+    # In the System Engine is only what stays there.
+    unfinished = consul.program(spec, replace(state, stays=True))
+    return unfinished or done("Consul can be started")
+
+
+def _has_classic_swarm(spec: Spec, state: membership.MembershipState) -> Plan:
+    unfinished = membership.containers_run(spec, state, ())
+    return unfinished or done("a classic Swarm can be started")
+
+
+# Steps of a node's boot, as far as they can go without a cluster.
+_BAKED = (
+    replace(kernel.STEP, requires=()),
+    Step("consul", requires=(), observe=consul.observe, diff=_has_consul),
+    replace(engine.STEP, requires=()),
+)
+_SWARM = Step("swarm", requires=(), observe=membership.look_for_image, diff=_has_classic_swarm)
+
+
+def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tuple[Path, ...]]:
+    """Return the files that must not be in an image, by what would happen otherwise.
+
+    The last part of a path may be a pattern. `data_root` is the user's Engine's.
+
+    Sources for what is not the program's own: https://systemd.io/BUILDING_IMAGES/, `cloud-init
+    clean`, and what DigitalOcean has its vendors remove (marketplace-partners,
+    scripts/90-cleanup.sh).
+    """
+    ssh = Path("/etc/ssh")
+    cloud = Path("/var/lib/cloud")
+    logs = Path("/var/log")
+    return {
+        "clones would come up with the cluster's keys": (
+            paths.SECRETS,
+            paths.ORIGINALS / f"{paths.SECRETS.name}.*",
+            paths.NODE_TOKEN,
+            paths.ENGINE_REQUEST,
+            paths.ENGINE_SIGNED,
+            paths.ENGINE_TLS,
+            paths.ENGINE_ENVIRONMENT,
+            paths.COLD,
+            paths.BACKUPS,
+            paths.BACKUP_WORK,
+            paths.RESTORE_FILES,
+            Path(STAGE),
+        ),
+        "clones would claim to be this node": (
+            paths.SPEC,
+            paths.ORIGINALS / f"{paths.SPEC.name}.*",
+            paths.IDENTITY,
+            paths.DISKS,
+            paths.ASIDE,
+            paths.SWARM_MODE,
+            paths.KERNEL_REBOOT,
+            paths.UPDATES,
+            paths.UPDATE_TURN,
+            paths.UPDATE_ASKED,
+            paths.ADOPTED,
+            paths.WENT_DOWN,
+            paths.TRAITS_TOLD,
+            paths.PAUSED,
+            paths.RESTORING,
+            paths.DNS_ENVIRONMENT,
+            paths.OWN_MTU,
+            paths.CLUSTER_MTU,
+            paths.METRICS,
+            paths.CLOUD_INIT_SCRIPT,
+        ),
+        "Consul admits one node per id, and a clone's would stop this one's": (
+            paths.CONSUL_CONFIG.parent,
+            paths.CONSUL_DATA,
+            paths.CONSUL_TOKENS,
+            paths.VOTER_NAMES,
+            paths.SYSTEM_CONTAINERS / "*",
+        ),
+        "a Swarm identifies its Engines by it, and would take two for one": (
+            data_root / "swarm/*",
+            data_root / "engine-id",
+            paths.SYSTEM_CONTAINERS.parent / "engine-id",
+            data_root / network_db.STORE,
+            paths.ENGINE_KEY,
+            data_root / BESIDE,
+            paths.ENGINE_KEY.parent / BESIDE,
+            paths.SPEC.parent / BESIDE,
+        ),
+        "cloud-init would take a clone for this machine, and skip its user-data": (
+            cloud / "instance",
+            cloud / "instances/*",
+            cloud / "data/*",
+            cloud / "sem/*",
+        ),
+        "whoever has one clone's key could impersonate all others": (ssh / "ssh_host_*",),
+        "whoever can log in here could log in on all clones": tuple(
+            home / ".ssh/authorized_keys" for home in homes
+        ),
+        "it is about this machine, not about its clones": (
+            paths.TIMELINE,
+            paths.PICTURES,
+            paths.TAKEN_BACK,
+            logs / "journal/*",
+            logs / "*.log",
+            logs / "*.log.*",
+            logs / "syslog*",
+            logs / "messages*",
+        ),
+        "clones would start with the same random numbers": (
+            Path("/var/lib/systemd/random-seed"),
+            Path("/var/lib/systemd/credential.secret"),
+        ),
+        "clones would share one DHCP lease, and be one machine to systemd": (
+            Path("/var/lib/dbus/machine-id"),
+            paths.MACHINE_ID,
+        ),
+    }
+
+
+@dataclass(frozen=True)
+class Leftover:
+    """Something that must not be in an image, and the change that removes it."""
+
+    path: Path
+    reason: str  # what would happen to the clones
+
+    def __str__(self) -> str:
+        return f"remove {self.path}: {self.reason}"
+
+    def apply(self, host: Host) -> None:
+        if self.path == paths.MACHINE_ID:
+            # Emptied, not removed: without the file, systemd takes the next boot for the machine's
+            # very first and enables all units anew (machine-id(5)).
+            host.files.write(self.path, "", 0o444)
+        else:
+            host.files.remove_tree(self.path)
+
+    def fix(self, root: Path | None) -> str:
+        """Return the command that removes it.
+
+        `root` is where the image is mounted, or None if this machine is to become one.
+        """
+        if root is None:
+            return "sudo nodeagent seal"
+        command = "truncate -s 0" if self.path == paths.MACHINE_ID else "rm -rf"
+        return f"{command} {root}{self.path}"
+
+
+def leftovers(host: Host) -> Iterator[Leftover]:
+    """Find what must not be in an image and is on this machine."""
+    homes = [Path("/root")]
+    for user in host.files.names(Path("/home")):
+        homes.append(Path("/home") / user)
+    data_root = mode.data_root(host)
+    patterns_by_reason = _not_to_be_cloned(data_root, homes)
+    for reason, patterns in patterns_by_reason.items():
+        for pattern in patterns:
+            for path in _matching(pattern, host):
+                if not _may_stay(path, host):
+                    yield Leftover(path, reason)
+
+
+def _matching(pattern: Path, host: Host) -> Iterator[Path]:
+    """Find what is there of a path whose last part may be a pattern."""
+    for name in host.files.names(pattern.parent):
+        if fnmatch(name, pattern.name):
+            yield pattern.with_name(name)
+
+
+def _may_stay(path: Path, host: Host) -> bool:
+    """Whether a file of the table is harmless here, or holds what its owner would lose."""
+    if path == paths.MACHINE_ID:
+        machine_id = host.files.read(path) or ""
+        return not identity.is_machine_id(machine_id.strip())
+    if path.name == network_db.STORE.name:
+        depth = len(network_db.STORE.parts)
+        data_root = path.parents[depth - 1]
+        networks = host.engine_program.networks(str(data_root))
+        return not network_db.OWN_NETWORKS.issuperset(networks)
+    return False
+
+
+@dataclass(frozen=True)
+class Try:
+    """Run a program for a better image; if it fails, there is a warning and the image is fit."""
+
+    command: str
+
+    def __str__(self) -> str:
+        return f"run {self.command}"
+
+    def apply(self, host: Host) -> None:
+        try:
+            host.systemd.execute(*self.command.split())
+        except HostError as error:
+            log.warning("%s", error)
+
+
+def seal(host: Host, *, force: bool = False, apply: Apply = make) -> None:
+    """Remove what must not be in an image, and keep what `bake` has prepared.
+
+    After a kill, a second run goes on. Unless `force`, it raises RefusedError when a member of a
+    cluster or the last copy of a key would be lost.
+    """
+    if not force:
+        _refuse_losses(host)
+    for name in _WRITERS:
+        unit = host.systemd.unit(name)
+        if unit.active not in ("inactive", "failed", ""):
+            stop = StopUnit(name, "this machine becomes an image")
+            apply(stop, host)
+        if name == paths.AGENT_UNIT and host.files.names(paths.SYSTEM_CONTAINERS):
+            # While the Engines still run: the processes of our containers outlive them.
+            for change in reset.from_engines(host):
+                apply(change, host)
+    apply(Try("journalctl --relinquish-var"), host)  # journald would write its files again
+    for leftover in leftovers(host):
+        apply(leftover, host)
+    apply(Try("sync"), host)  # or fstrim would not know yet what has become free
+    apply(Try("systemctl start fstrim.service"), host)  # does nothing in a container
+
+
+def _refuse_losses(host: Host) -> None:
+    """Raise RefusedError when something would be lost that somebody may need."""
+    losses = [*reset.losses(host)]
+    if not host.files.exists(paths.IDENTITY):  # else `nodeagent leave` leaves the Swarm, too
+        swarm_state = mode.data_root(host) / mode.SWARM_STATE
+        if host.files.exists(swarm_state):
+            losses.append("this Engine is in a Swarm, which would count on it: docker swarm leave")
+    if losses:
+        reasons = "; ".join(losses)
+        raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent seal --force")

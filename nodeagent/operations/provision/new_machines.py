@@ -1,0 +1,129 @@
+"""What further machines of a running cluster are made with.
+
+`nodeagent user-data --role ROLE` on a server needs no cluster file: the server's own spec has all
+that the nodes share, and what has changed since is read from the running cluster. New machines get
+the program and Consul's image from the servers, so their user-data needs no other place.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+
+from nodeagent import paths
+from nodeagent.converge.consul_changes import PullArchive, keep_archive, recorded_archive
+from nodeagent.errors import UsageError
+from nodeagent.machine.protocols import Host, Web
+from nodeagent.spec import spec
+from nodeagent.spec.address import across_subnets, address_of, find_address, subnet_of
+from nodeagent.spec.spec import Agent, Cluster, Consul, Restore, Spec
+from nodeagent.steps.consul import wait_for_restore
+from nodeagent.steps.consul.consul_config import is_name
+
+
+def cluster_here(host: Host) -> Cluster:
+    """Return the cluster file for user-data of further machines.
+
+    Raises UsageError where this node cannot give them what they need, and HostError.
+    """
+    node = _own_spec(host)
+    if node is None or not node.is_server:
+        raise UsageError("only a server can do that: run it on one, or name a cluster file")
+    recorded_digest = host.files.read(paths.RELEASE_DIGEST) or ""
+    digest = recorded_digest.strip()
+    if not digest or not host.files.exists(paths.release(digest)):
+        raise UsageError(
+            "this server has no file of its release to give: run `python3 nodeagent-….pyz install` "
+            "here once with that file, or name a cluster file"
+        )
+
+    # A node's spec has all that the cluster file has, and some more.
+    values = {}
+    for field in dataclasses.fields(Cluster):
+        values[field.name] = getattr(node, field.name)
+    values["address"] = _address_of_all(node, host)
+    values["join"] = _join(node, host)
+    values["consul"] = _consul(node.consul, host)
+    values["agent"] = Agent(sha256=digest)
+    if not wait_for_restore.is_to_restore(node, host):
+        values["restore"] = Restore()
+    return Cluster(**values)
+
+
+def _own_spec(host: Host) -> Spec | None:
+    """This machine's spec; None where it is no node."""
+    text = host.files.read(paths.SPEC)
+    if text is None:
+        return None
+    return spec.parse(text, str(paths.SPEC), Spec)
+
+
+def _address_of_all(node: Spec, host: Host) -> str:
+    """What `address` says here, made wider where it fits this node alone or leaves members out."""
+    try:
+        network = ipaddress.IPv4Network(node.address, strict=False)
+    except ValueError:
+        return node.address
+    own_address = address_of(node, host)
+    interfaces = host.network.interfaces()
+    if network.prefixlen == 32:
+        network = subnet_of(own_address, interfaces)
+    members = [ipaddress.ip_address(member.address) for member in host.consul.members()]
+    if network.prefixlen < 32 and all(member in network for member in members):
+        return str(network)
+    wider = across_subnets(own_address)
+    if network.prefixlen < 32 and find_address(wider, interfaces) != own_address:
+        return str(network)  # further machines are likely to have two such addresses, too
+    return wider
+
+
+def _join(node: Spec, host: Host) -> tuple[str, ...]:
+    """The names that the owner gave the servers, and the addresses that these have now."""
+    names = [entry for entry in node.join if is_name(entry)]
+    addresses = []
+    for member in host.consul.members():
+        if member.server and member.alive:
+            addresses.append(member.address)
+    if not addresses:  # Consul has just started
+        addresses.append(address_of(node, host))
+    entries = names + sorted(addresses)
+    return tuple(dict.fromkeys(entries))  # each once
+
+
+def _consul(consul: Consul, host: Host) -> Consul:
+    """Where new machines get Consul: as this node did, or its image from this node."""
+    if consul.archive or consul.runtime == "binary":
+        return consul
+    digest = _image_archive(consul, host)
+    return dataclasses.replace(consul, sha256=digest)
+
+
+def _image_archive(consul: Consul, host: Host) -> str:
+    """Return the digest of a file with Consul's image, which this node has from now on.
+
+    Where systemd runs Consul, the file is there already. Else it is made once for each image.
+    """
+    if consul.sha256 and host.files.exists(paths.IMAGES / consul.sha256):
+        return consul.sha256
+    recorded_image, recorded_digest = recorded_archive(host)
+    if recorded_image == consul.image and host.files.exists(paths.IMAGES / recorded_digest):
+        return recorded_digest
+    if host.system_engine.info() is None:  # somebody has removed the file
+        PullArchive(consul.image).apply(host)
+        return recorded_archive(host)[1]
+    new_file = paths.IMAGES / "consul.tar"
+    host.system_engine.save_image(consul.image, new_file)
+    return keep_archive(host, consul.image, new_file)
+
+
+def settled(cluster: Cluster, web: Web) -> Cluster:
+    """Return the cluster with the digest of the program's file, which a URL alone leaves open.
+
+    A new machine runs a file from there only if it has this digest.
+    """
+    agent = cluster.agent
+    if not agent.url or agent.sha256:
+        return cluster
+    digest = web.digest(agent.url)
+    pinned = dataclasses.replace(agent, sha256=digest)
+    return dataclasses.replace(cluster, agent=pinned)

@@ -1,0 +1,135 @@
+"""Why `bootstrap` refuses a machine, before it changes any.
+
+Each refusal ends with what to do, and tests/unit/operations/provision/test_bootstrap_advice.py does that.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import zipfile
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+from nodeagent.errors import RefusedError
+from nodeagent.operations.provision.machine_list import FactsByName, Target
+from nodeagent.steps.node.identity import NODE_NAME
+
+OLDEST_PYTHON = (3, 10)
+OLDEST_LINUX_FOR_PORTS = (5, 13)  # has tables of nftables that belong to a process
+
+
+def check_each(targets: Sequence[Target], facts: FactsByName, cluster: str) -> None:
+    """Refuse a node of another cluster, an old Python, and a machine that is listed twice."""
+    for target in targets:
+        machine = facts[target.name]
+        if machine.cluster not in ("", cluster):
+            raise RefusedError(
+                f"{target.name} is a node of cluster {machine.cluster}: take it out of the list, "
+                "or out of that cluster (nodeagent leave, then nodeagent reset there)"
+            )
+        if machine.python < OLDEST_PYTHON:
+            version = ".".join(map(str, machine.python))
+            raise RefusedError(
+                f"{target.name} has Python {version}, and nodeagent needs 3.10 or newer: create it "
+                "from a newer image (Debian 12, Ubuntu 22.04 or newer)"
+            )
+    for one, other in itertools.combinations(targets, 2):
+        if facts[one.name] == facts[other.name]:
+            raise RefusedError(
+                f"{one.name} and {other.name} are the same machine: correct the address of one, "
+                "or take it out of the list"
+            )
+
+
+def check_addresses_differ(targets: Sequence[Target]) -> None:
+    for one, other in itertools.combinations(targets, 2):
+        if one.address == other.address:
+            raise RefusedError(
+                f"{one.name} and {other.name} both have {one.address}: give each one that only it "
+                "has as the third word of its line"
+            )
+
+
+def check_nftables(targets: Sequence[Target], facts: FactsByName, place: str) -> None:
+    """Refuse a machine that cannot close the cluster's ports; `place` has the cluster's spec."""
+    for target in targets:
+        machine = facts[target.name]
+        if machine.linux < OLDEST_LINUX_FOR_PORTS:
+            lack, fix = "Linux 5.13 or newer", "create it from a newer image"
+        elif not machine.can_have_nft:
+            lack, fix = "/usr/sbin/nft", "install the package nftables there"
+        else:
+            continue
+        raise RefusedError(
+            f"{target.name} needs {lack} to close the cluster's ports: {fix}, or create a firewall "
+            f"and set ports.cluster to open in {place}"
+        )
+
+
+def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
+    """Refuse host names that are taken or cannot name a node: such a machine is never ready.
+
+    They are left to their owner to change, as /etc/hosts, mail and certificates may go by them.
+    """
+    counts = Counter(machine.hostname for machine in facts.values())
+    node_names = {machine.hostname for machine in facts.values() if machine.cluster}
+    faults = []
+    commands = []
+    for target in new_targets:
+        hostname = facts[target.name].hostname
+        if hostname == target.name.lower() and hostname not in node_names:
+            continue  # it is the others that have to give way
+        if counts[hostname] == 1 and re.fullmatch(NODE_NAME, hostname):
+            continue
+        faults.append(f"{target.name} is called {hostname!r}")
+        login = target.ssh if "@" in target.ssh else f"root@{target.ssh}"
+        sudo = "" if login.startswith("root@") else "sudo "
+        name = "NAME" if target.name.lower() in node_names else target.name
+        commands.append(f"ssh {login} {sudo}hostnamectl set-hostname {name}")
+    if faults:
+        raise RefusedError(
+            f"{', '.join(faults)}, and each node needs a host name of its own, of letters, digits "
+            f"and dashes: {' && '.join(commands)}"
+        )
+
+
+def check_processors(targets: Sequence[Target], facts: FactsByName, source: Target | Path) -> None:
+    """Refuse machines that cannot run the one file that all get, from here or from a server."""
+    first = source if isinstance(source, Target) else min(targets, key=lambda each: each.role)
+    processor = facts[first.name].processor
+    others = [target.name for target in targets if facts[target.name].processor != processor]
+    if others:
+        raise RefusedError(
+            f"{first.name} has another kind of processor ({processor}) than {', '.join(others)}, "
+            "and bootstrap gives all machines the same program: take those out of the list, and "
+            "install them by hand"
+        )
+    if isinstance(source, Path):
+        check_processor(first.name, processor, source)
+
+
+def _processor_of(program: Path) -> str:
+    """Return which kind of processor a release's file is for; "" where it does not say.
+
+    Its name ends in that, unless it was installed as `nodeagent`. So does what it runs first.
+    """
+    named = re.search(r"-(x86_64|aarch64)\.pyz$", program.name)
+    if named:
+        return named[1]
+    try:
+        with zipfile.ZipFile(program) as archive:
+            call = re.search(rb"^main\('(\w+)'\)$", archive.read("__main__.py"), re.MULTILINE)
+    except (OSError, KeyError, zipfile.BadZipFile):
+        return ""
+    return call[1].decode() if call else ""
+
+
+def check_processor(name: str, processor: str, program: Path) -> None:
+    """A release has a file for each kind of processor."""
+    if _processor_of(program) not in ("", processor):
+        raise RefusedError(
+            f"{name} has another kind of processor ({processor}) than {program.name} "
+            "is for: name its file with --program"
+        )

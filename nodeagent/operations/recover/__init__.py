@@ -1,0 +1,1 @@
+"""Recovers a cluster that has lost its quorum, from one surviving server."""

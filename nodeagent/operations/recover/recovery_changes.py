@@ -1,0 +1,151 @@
+"""The changes that `nodeagent recover` makes on a surviving server.
+
+Each works on what a stopped program has on its disk, or tells a running one to go on without the
+servers that are gone. Which comes when is decided in `recover.py`. A kill can come after any of
+them, so each can be made a second time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.errors import HostError, UsageError
+from nodeagent.machine import json_text
+from nodeagent.machine.model import RaftPeer
+from nodeagent.machine.protocols import Host
+from nodeagent.operations.rotate_keys import Rotation
+from nodeagent.spec.spec import Spec
+
+PEERS = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed
+
+
+@dataclass(frozen=True)
+class StopEngine:
+    """Stop the user's Engine, so that its Swarm's state can be copied or set aside."""
+
+    def __str__(self) -> str:
+        return f"stop {paths.ENGINE_UNIT}, and this machine's containers with it"
+
+    def apply(self, host: Host) -> None:
+        # The socket first, or the next client would start the Engine again.
+        host.systemd.stop(paths.ENGINE_SOCKET_UNIT)
+        # The Engine may take longer than one call waits (50 s), but not longer than two: systemd
+        # kills it after 90 s.
+        with contextlib.suppress(HostError):
+            host.systemd.stop(paths.ENGINE_UNIT)
+        host.systemd.stop(paths.ENGINE_UNIT)
+
+
+@dataclass(frozen=True)
+class KeepCopy:
+    """Copy a stopped program's data to where nothing changes it any more.
+
+    The copy is for root alone, as it holds the cluster's secrets.
+    """
+
+    path: Path
+    to: Path
+
+    def __str__(self) -> str:
+        return f"copy {self.path} to {self.to}"
+
+    def apply(self, host: Host) -> None:
+        host.files.make_private_directory(paths.COLD)
+        host.files.make_private_directory(self.to.parent)
+        host.files.copy_tree(self.path, self.to)
+
+
+@dataclass(frozen=True)
+class SetAside:
+    """Take a stopped program's data away from it, and keep a copy."""
+
+    path: Path
+    to: Path
+
+    def __str__(self) -> str:
+        return f"copy {self.path} to {self.to} and remove it"
+
+    def apply(self, host: Host) -> None:
+        # Not renamed: the two may be on different file systems.
+        KeepCopy(self.path, self.to).apply(host)
+        host.files.remove_tree(self.path)
+
+
+@dataclass(frozen=True)
+class NeverBegin:
+    """Have this server's Consul join a cluster, and never begin one.
+
+    Otherwise several survivors that re-join at once could elect a leader among themselves, and
+    begin a new, empty Consul. The step `consul` keeps this setting as it finds it.
+    """
+
+    def __str__(self) -> str:
+        return "have Consul here join a cluster and never start one"
+
+    def apply(self, host: Host) -> None:
+        old_text = host.files.read(paths.CONSUL_CONFIG) or "{}"
+        config = json_text.parse(old_text)
+        if config.pop("bootstrap_expect", None) is not None:
+            new_text = json.dumps(config, indent=2) + "\n"
+            host.files.write(paths.CONSUL_CONFIG, new_text, 0o600)
+
+
+@dataclass(frozen=True)
+class StandAlone:
+    """Make this server the only one with a vote in Consul, from Consul's next start on.
+
+    https://developer.hashicorp.com/consul/docs/troubleshoot/recover-from-server-failures
+    """
+
+    peer: RaftPeer
+
+    def __str__(self) -> str:
+        return f"write {PEERS}: {self.peer.name} alone"
+
+    def apply(self, host: Host) -> None:
+        entry = {
+            "id": self.peer.id,
+            "address": f"{self.peer.address}:{paths.CONSUL_RPC_PORT}",
+            "non_voter": False,
+        }
+        text = json.dumps([entry]) + "\n"
+        host.files.write(PEERS, text, 0o600)
+
+
+@dataclass(frozen=True)
+class NewSwarmRaft:
+    """Make this manager the only one of its Swarm: `docker swarm init --force-new-cluster`."""
+
+    address: str  # where the other nodes reach it
+
+    def __str__(self) -> str:
+        return "make this node the Swarm's only manager; services, networks and secrets stay"
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_force_new(self.address)
+
+
+@dataclass(frozen=True)
+class ForgetServer:
+    """Take a server that is gone out of Consul: its tokens, its membership, its entries."""
+
+    name: str
+    spec: Spec
+
+    def __str__(self) -> str:
+        return f"take {self.name} and its tokens out of Consul"
+
+    def apply(self, host: Host) -> None:
+        if self.spec.is_secured:
+            rotation = Rotation(self.spec, host, lambda _line: None)
+            with contextlib.suppress(UsageError):  # it has no tokens
+                rotation.forget(self.name)
+        members = {member.name for member in host.consul.members()}
+        if self.name in members:
+            host.consul.force_leave(self.name)
+        # Last, because `recover` takes a server that is still in the catalogue for unfinished work.
+        host.consul.deregister_node(self.name)

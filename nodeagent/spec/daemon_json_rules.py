@@ -1,0 +1,243 @@
+"""What an Engine cannot have in daemon.json although its own check takes it.
+
+`dockerd --validate` looks at names and types, and Engines before 23.0 do not know it. They tell the
+rules that stand here only by not starting, or by refusing to join a Swarm. The step `engine` asks
+for them before it writes the file, and `diagnose` to explain a file that is there.
+
+All functions are pure. `flags` are the values that the Engine's unit gives on its command line, by
+their keys in daemon.json.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from nodeagent import paths
+from nodeagent.machine.dockerd_flags import version_of
+from nodeagent.spec.daemon_json_schema import nearest
+from nodeagent.spec.engine_options import CLASSIC_BEFORE, STORE, FlagValues, Options
+
+# An Engine cannot have these while it is in a native Swarm: it refuses to join, and with some of
+# them to start (moby daemon/config, `verifySwarmCompatible`).
+NOT_WITH_SWARM = ("live-restore", *STORE)
+
+# An Engine whose firewall is nftables can be in a native Swarm since then, if this feature is on
+# (moby daemon/config/config_linux.go, `IsSwarmCompatible`).
+SWARM_NFTABLES = "swarm-nftables"
+SWARM_NFTABLES_SINCE = (29, 6)
+
+CONTAINERD_STORE = "containerd-snapshotter"  # the feature by which containerd keeps the images
+
+LOG_DRIVERS = (  # moby daemon/logdrivers_linux.go; any other name may be a plugin's
+    "json-file",
+    "local",
+    "journald",
+    "syslog",
+    "gelf",
+    "fluentd",
+    "awslogs",
+    "splunk",
+    "gcplogs",
+    "logentries",
+    "none",
+)
+
+# The options of the drivers that write files (moby daemon/logger/{jsonfilelog,local},
+# `ValidateLogOpt`), as of Engine 29.7. What a newer Engine knows besides, it shows when it starts.
+_OPTS_OF_LOG_FILES = ("mode", "max-buffer-size", "max-size", "max-file", "compress")
+_OPTS_OF_LOG_LINES = ("labels", "labels-regex", "env", "env-regex", "tag")
+LOG_OPTS = {
+    "json-file": (*_OPTS_OF_LOG_FILES, *_OPTS_OF_LOG_LINES),
+    "local": (*_OPTS_OF_LOG_FILES, *_OPTS_OF_LOG_LINES),
+}
+LOG_OPTS_AS_OF = (29, 7)
+LOCAL_HAS_LABELS_SINCE = (29, 5)
+
+# moby registry/config.go, `ValidateMirror`.
+_MIRROR_URL = re.compile(r"https?://[^/?#@]+(/[^?#]*)?", re.IGNORECASE)
+
+
+def refusal(
+    options: Options,
+    build: str,
+    *,
+    has_consul: bool,
+    is_classic: bool,
+    flags: FlagValues | None = None,
+) -> tuple[str, str]:
+    """Return why this Engine cannot have these options, and what mends it; ("", "") if it can.
+
+    `build` is the installed version, and `has_consul` whether this build can keep its networks in
+    Consul. `is_classic`: the node is in a classic Swarm, so that the rules of a native do not hold.
+    """
+    reason = _store_fault(options, build, has_consul=has_consul)
+    if reason:
+        return reason, _removal("cluster-store and cluster-advertise")
+    if not is_classic:
+        for key in NOT_WITH_SWARM:
+            if options.get(key):
+                return (
+                    f"{key} in {paths.DAEMON_JSON} is {json.dumps(options[key])}, "
+                    "which an Engine in Swarm mode cannot have",
+                    _removal(key),
+                )
+        if has_firewall_without_swarm(options, flags or {}, build):
+            return (
+                f"firewall-backend is nftables, with which Docker Engine {build} cannot join a "
+                "Swarm",
+                f"remove firewall-backend from {paths.DAEMON_JSON}, {paths.SPEC} or the flags of "
+                "docker.service, then systemctl restart docker.service",
+            )
+    reason = _log_fault(options, build) or _network_fault(options) or _mirror_fault(options)
+    if reason:
+        return reason, f"correct it in {paths.DAEMON_JSON} or {paths.SPEC}"
+    return "", ""
+
+
+def _removal(keys: str) -> str:
+    return f"remove {keys} from {paths.DAEMON_JSON}, then systemctl restart docker.service"
+
+
+def has_firewall_without_swarm(options: Options, flags: FlagValues, build: str) -> bool:
+    """Whether this Engine refuses to be in a native Swarm because its firewall is nftables."""
+    if _in_use("firewall-backend", options, flags) != "nftables":
+        return False
+    if _in_use("iptables", options, flags) in (False, "false"):  # the Engine makes no rules at all
+        return False
+    is_on = has_feature(options, SWARM_NFTABLES)
+    for feature in flags.get("features", ()):
+        is_on |= feature in (SWARM_NFTABLES, f"{SWARM_NFTABLES}=true")
+    return not (is_on and version_of(build) >= SWARM_NFTABLES_SINCE)
+
+
+def _in_use(key: str, options: Options, flags: FlagValues) -> Any:
+    """Return the value that the Engine runs with: a flag's last one, else that of the file."""
+    values = flags.get(key)
+    return values[-1] if values else options.get(key)
+
+
+def has_feature(options: Options, name: str) -> bool:
+    """Whether daemon.json switches one of the Engine's `features` on."""
+    features = options.get("features")
+    return isinstance(features, dict) and features.get(name) is True
+
+
+# -- the store of a classic Swarm
+
+
+def _store_fault(options: Options, build: str, *, has_consul: bool) -> str:
+    store = options.get("cluster-store")
+    has_store = bool(store or options.get("cluster-advertise"))
+    if has_store and version_of(build) >= CLASSIC_BEFORE:
+        return store_removed("cluster-store", build)
+    if str(store).startswith("consul:") and not has_consul:
+        return (
+            f"cluster-store is {json.dumps(store)}, and this build of Docker "
+            f"Engine {build} has no Consul in it"
+        )
+    return ""
+
+
+def store_removed(key: str, build: str) -> str:
+    """Return the sentence for one of the store's options in an Engine that is too new for it."""
+    return f"{key} was removed in Docker Engine 23.0 and this is {build}"
+
+
+# -- logs
+
+
+def _log_fault(options: Options, build: str) -> str:
+    driver = options.get("log-driver", "json-file")
+    if not isinstance(driver, str) or _is_misspelt_driver(driver):
+        return f"log-driver is {json.dumps(driver)}, which no Docker Engine has"
+    if driver not in LOG_OPTS:
+        return ""
+    opts = options.get("log-opts", {})
+    for name in opts:
+        if not _has_log_option(driver, name, build):
+            return f"log-opts {name} is unknown to log driver {driver}"
+    if opts.get("compress") == "true" and not _can_compress(driver, opts):
+        return "log-opts compress needs max-size and a max-file of 2 or more"
+    for name, number in (
+        ("max-size", r"-?[0-9.]+ ?([kmgtp]i?)?b?"),
+        ("max-file", r"-?[0-9]+"),
+    ):
+        if name not in opts:
+            continue
+        value = opts[name]
+        if not re.fullmatch(number, value, re.IGNORECASE):
+            return f"log-opts {name} is {json.dumps(value)}, which is not a number"
+    return ""
+
+
+def _is_misspelt_driver(driver: str) -> bool:
+    """Whether a name is close to that of a driver, and no plugin's."""
+    if driver in LOG_DRIVERS or "/" in driver:
+        return False
+    return bool(nearest(driver, LOG_DRIVERS))
+
+
+def _has_log_option(driver: str, name: str, build: str) -> bool:
+    version = version_of(build)
+    if driver == "local" and name in _OPTS_OF_LOG_LINES:
+        return version >= LOCAL_HAS_LABELS_SINCE
+    known = LOG_OPTS[driver]
+    if name in known or name.startswith("cache-"):
+        return True
+    return version > LOG_OPTS_AS_OF and not nearest(name, known)
+
+
+def _can_compress(driver: str, opts: Mapping[str, str]) -> bool:
+    """Whether there are older files to compress, by the driver's defaults where `opts` has none."""
+    has_size = bool(opts.get("max-size")) or driver == "local"
+    default_files = "1" if driver == "json-file" else "5"
+    max_file = opts.get("max-file", default_files)
+    return has_size and max_file not in ("0", "1")
+
+
+# -- networks and registries
+
+
+def _network_fault(options: Options) -> str:
+    bip = options.get("bip")
+    if bip and not _passes(ipaddress.ip_interface, bip):
+        return f"bip is {json.dumps(bip)}, which is not a network"
+    pools = options.get("default-address-pools") or []
+    if not isinstance(pools, list):
+        return f"default-address-pools is {json.dumps(pools)}, which is not a list of networks"
+    for pool in pools:
+        if not _passes(_check_pool, pool):
+            return f"default-address-pools is {json.dumps(pool)}, which is not a network"
+    return ""
+
+
+def _passes(check: Callable[[Any], object], value: Any) -> bool:
+    try:
+        check(value)
+    except (ValueError, KeyError, TypeError):
+        return False
+    return True
+
+
+def _check_pool(pool: Any) -> None:
+    """Raise ValueError, KeyError or TypeError for what is no pool of networks.
+
+    `size` is the length of each network's prefix, which is longer than that of the `base`.
+    """
+    base = ipaddress.ip_network(pool["base"], strict=False)
+    if not base.prefixlen <= pool["size"] <= base.max_prefixlen:
+        raise ValueError(f"no networks of /{pool['size']} in {base}")
+
+
+def _mirror_fault(options: Options) -> str:
+    mirrors = options.get("registry-mirrors")
+    if not isinstance(mirrors, list):
+        return ""
+    for mirror in mirrors:
+        if isinstance(mirror, str) and not _MIRROR_URL.fullmatch(mirror):
+            return f"registry-mirrors has {json.dumps(mirror)}, which is not a mirror's URL"
+    return ""

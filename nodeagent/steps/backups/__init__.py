@@ -1,1 +1,0 @@
-"""What the agent itself knows of backups; the work is done in `operations/backups/`."""

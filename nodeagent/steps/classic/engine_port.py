@@ -1,0 +1,518 @@
+"""The step `port`: in a classic Swarm, a port with mutual TLS for the Docker Engine.
+
+A classic Swarm's managers command the Engines over TCP. systemd listens for dockerd (socket
+activation), and daemon.json tells dockerd to speak TLS there. Both take effect only when the Engine
+starts, so each change ends in a restart, which the step `restart` makes when this node's turn has
+come. In a native Swarm this step takes the port away again.
+
+The certificates are by a CA for Engines' ports, which derives from the cluster's. A server issues
+its own. A worker has one signed by a server (signing.py), which lets it into no other Engine.
+
+The port must never be open without TLS: the socket is written last and removed first, and DROP_IN
+closes it before each start of an Engine whose daemon.json does not ask for TLS.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.converge.changes import (
+    Change,
+    DisableUnit,
+    EnableUnit,
+    ReloadUnits,
+    RemoveFile,
+    RestartUnit,
+    WriteFile,
+    WriteSecret,
+)
+from nodeagent.converge.cluster_changes import IssueCertificate
+from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.errors import HostError, Secret
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+from nodeagent.machine.model import Certificate, Unit
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import engine_options
+from nodeagent.spec.address import address_of
+from nodeagent.spec.secrets import (
+    ENGINE_LIFETIME_S,
+    EngineAuthority,
+    ServerSecrets,
+    engine_authorities,
+    engine_authority_name,
+    engine_secret,
+    engine_token,
+    own_token,
+    parts,
+)
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.consul.secret_files import LoadedSecrets, read, reason_to_renew
+from nodeagent.steps.engine.engine_state import Pending, awaits_restart
+from nodeagent.steps.swarm import mode
+
+# dockerd 20.10 speaks TLS if daemon.json says so, whatever DOCKER_TLS_VERIFY is, and plain at every
+# other socket that it is given (tried with 20.10.5). So at each start, the one after a way back to
+# older options as well, the socket is closed first unless the file says so.
+DROP_IN = f"""\
+# Put here by nodeagent, which overwrites it: this Engine has a port in a classic Swarm.
+[Service]
+Sockets={paths.ENGINE_PORT_UNIT}
+# The token for Consul.
+EnvironmentFile={paths.ENGINE_ENVIRONMENT}
+# No port without TLS.
+ExecStartPre=+/bin/sh -c 'grep -qs "tlsverify.: *true" {paths.DAEMON_JSON} || \
+    ! systemctl --quiet is-active {paths.ENGINE_PORT_UNIT} || \
+    systemctl stop {paths.ENGINE_PORT_UNIT}'
+ExecStartPre=-+{paths.LAUNCHER} before-engine
+"""
+
+SOCKET = f"""\
+# Put here by nodeagent, which overwrites it.
+[Unit]
+Description=nodeagent: the Docker Engine's port, with mutual TLS
+# Without it nothing sees to it that the Engine speaks TLS.
+ConditionPathExists={paths.ENGINE_DROP_IN}
+# It starts whenever the Engine does, however often that is.
+StartLimitIntervalSec=0
+
+[Socket]
+ListenStream={{address}}:{paths.ENGINE_PORT}
+Service={paths.ENGINE_UNIT}
+# At boot the network may come up later.
+FreeBind=yes
+
+[Install]
+WantedBy=sockets.target
+"""
+
+_UNIT_FILES = (paths.ENGINE_PORT_SOCKET, paths.ENGINE_DROP_IN)  # in the order of their removal
+_FILES = (
+    *_UNIT_FILES,
+    paths.ENGINE_ENVIRONMENT,
+    paths.ENGINE_REQUEST,
+    paths.ENGINE_SIGNED,
+    paths.ENGINE_AUTHORITIES,
+    paths.ENGINE_CERTIFICATE,
+)
+
+# What paths.PORT_PENDING says: how far systemd has taken over changed files of the port.
+_FILES_CHANGED = "files\n"
+_UNITS_LOADED = "units\n"
+
+
+@dataclass(frozen=True)
+class SignedCertificate:
+    """A certificate that has its key beside it, and CAs of which one has signed it."""
+
+    certificate: Certificate
+    authorities: tuple[Certificate, ...]
+
+
+@dataclass(frozen=True)
+class Identity:
+    """What the certificate of this node's port has to say, and by which clock it is judged."""
+
+    hostname: str
+    addresses: tuple[str, ...]  # the first is the node's in the cluster's network
+    authorities: tuple[str, ...]  # the names of the CAs that Engines accept; the first one signs
+    now: float  # in s since 1970
+
+
+@dataclass(frozen=True)
+class ClassicState:
+    """What there is to see in a classic Swarm alone."""
+
+    identity: Identity
+    environment: Secret  # what ENGINE_ENVIRONMENT is to hold: the Engine's token for Consul
+    certificate: SignedCertificate | None  # what the Engine's port shows
+    signed: SignedCertificate | None = None  # on a worker: what the servers have signed last
+    authorities: tuple[EngineAuthority, ...] = field(default=(), repr=False)  # on a server
+    is_admitted: bool = True  # Consul knows this node's own token
+
+    @property
+    def address(self) -> str:
+        return self.identity.addresses[0]
+
+
+@dataclass(frozen=True)
+class PortState:
+    """The port's files and units, and the Engine's."""
+
+    files: Mapping[Path, str | None] = field(repr=False)
+    engine: Unit
+    socket: Unit
+    pending: str | None  # _FILES_CHANGED or _UNITS_LOADED; None once all is taken over
+    restart: Pending | None  # what the Engine has yet to take over
+    now_s: float  # by the monotonic clock
+    daemon_json: str | None = None
+    classic: ClassicState | None = None  # None in a native Swarm
+
+
+def observe(spec: Spec, host: Host) -> PortState:
+    """Read the port's files and units, and in a classic Swarm this node's secrets."""
+    state = PortState(
+        files={path: host.files.read(path) for path in _FILES},
+        engine=host.systemd.unit(paths.ENGINE_UNIT),
+        socket=host.systemd.unit(paths.ENGINE_PORT_UNIT),
+        pending=host.files.read(paths.PORT_PENDING),
+        restart=Pending.parse(host.files.read(paths.RESTART_PENDING)),
+        now_s=host.clock.monotonic(),
+        daemon_json=host.files.read(paths.DAEMON_JSON),
+    )
+    if not mode.decide(spec, host).is_classic:
+        return state
+    return replace(state, classic=_observe_classic(spec, host, state.files))
+
+
+def _observe_classic(spec: Spec, host: Host, files: Mapping[Path, str | None]) -> ClassicState:
+    """Judge the certificates by the CAs that this role trusts.
+
+    A server knows the CAs itself. A worker gets them with each certificate that is signed for it.
+    """
+    loaded, own_tokens = read(spec, host)
+    identity = node_identity(spec, host, loaded)
+    token = engine_token(engine_secret(own_tokens), identity.hostname)
+    environment = Secret(f"{CONSUL_TOKEN}={token.reveal()}\n")
+    pem = files[paths.ENGINE_CERTIFICATE]
+    if isinstance(loaded.secrets, ServerSecrets):
+        authorities = engine_authorities(loaded.secrets, host.pki)
+        return ClassicState(
+            identity,
+            environment,
+            certificate=read_signed(host, pem, _pem_of(authorities)),
+            authorities=authorities,
+        )
+    signed = files[paths.ENGINE_SIGNED]
+    return ClassicState(
+        identity,
+        environment,
+        certificate=read_signed(host, pem, files[paths.ENGINE_AUTHORITIES] or ""),
+        signed=read_signed(host, signed, _authorities_in(signed)),
+        is_admitted=own_token(loaded.keys, own_tokens, identity.hostname) is not None,
+    )
+
+
+def node_identity(spec: Spec, host: Host, loaded: LoadedSecrets) -> Identity:
+    """Return what the certificate of this node's port has to say by these secrets."""
+    addresses = [address_of(spec, host)]
+    if spec.is_server:  # a worker's names no address at which a server answers, too
+        addresses.append("127.0.0.1")
+    authorities = [engine_authority_name(authority) for authority in loaded.authorities]
+    return Identity(
+        hostname=host.network.hostname(),
+        addresses=tuple(addresses),
+        authorities=tuple(authorities),
+        now=host.clock.now(),
+    )
+
+
+def _pem_of(authorities: Iterable[EngineAuthority]) -> str:
+    """The text of ENGINE_AUTHORITIES: their certificates, one after another."""
+    return "".join(authority.certificate for authority in authorities)
+
+
+def _authorities_in(signed: str | None) -> str:
+    """The CAs in the text of ENGINE_SIGNED: all certificates but the first."""
+    certificates = parts(signed or "", "CERTIFICATE")
+    return "".join(certificates[1:])
+
+
+def _certificate_in(signed: str | None) -> str:
+    """The certificate in the text of ENGINE_SIGNED, with its key."""
+    certificates = parts(signed or "", "CERTIFICATE")
+    keys = parts(signed or "", "PRIVATE KEY")
+    return "".join(certificates[:1] + keys)
+
+
+def read_signed(host: Host, pem: str | None, authorities: str) -> SignedCertificate | None:
+    """Return the first certificate in `pem`, with the CAs in `authorities`.
+
+    None where there is none, where it or a CA is damaged, where its key is not beside it, and where
+    none of these CAs has signed it: the Engine could not use it.
+    """
+    text = pem or ""
+    try:
+        certificate = host.pki.certificates(text)[0]
+        known_authorities = host.pki.certificates(authorities)
+    except HostError:
+        return None
+    authority_pems = parts(authorities, "CERTIFICATE")
+    is_signed = any(host.pki.is_signed(text, authority) for authority in authority_pems)
+    if not (is_signed and host.pki.is_pair(text)):
+        return None
+    return SignedCertificate(certificate, known_authorities)
+
+
+def names_this_node(signed: SignedCertificate | None, identity: Identity) -> bool:
+    """Whether the port can show it: others accept it, even where another one is due."""
+    if signed is None:
+        return False
+    certificate = signed.certificate
+    is_name_right = certificate.names == (identity.hostname,)
+    return is_name_right and certificate.addresses == identity.addresses
+
+
+def reason_for_new(signed: SignedCertificate | None, identity: Identity) -> str:
+    """Return why this node's port needs another certificate; "" when it does not."""
+    if signed is None:
+        return "there is none"
+    if not names_this_node(signed, identity):
+        return "the one here names another node"
+    certificate = signed.certificate
+    if certificate.issuer != identity.authorities[0]:
+        return "the one here is of another CA"
+    issuers = [ca for ca in signed.authorities if ca.subject == certificate.issuer]
+    issuer = max(issuers, key=lambda ca: ca.not_after)
+    return reason_to_renew(certificate, identity.now, ENGINE_LIFETIME_S, issuer)
+
+
+def has_all_authorities(signed: SignedCertificate | None, identity: Identity) -> bool:
+    """Whether the CAs beside the certificate are those that Engines are to accept now."""
+    if signed is None:
+        return False
+    names = tuple(authority.subject for authority in signed.authorities)
+    return names == identity.authorities
+
+
+def token(host: Host) -> Secret | None:
+    """Return the Consul token of this node's Engine and Swarm containers; None until it is made."""
+    environment = host.files.read(paths.ENGINE_ENVIRONMENT) or ""
+    for line in environment.splitlines():
+        name, _, value = line.partition("=")
+        if name == CONSUL_TOKEN:
+            return Secret(value)
+    return None
+
+
+def is_up_to_date(spec: Spec, host: Host, loaded: LoadedSecrets) -> bool:
+    """Whether the Engine's port works with the CAs of these secrets and no others, if it has one.
+
+    Others of the cluster may count on it only then: while the CA is rotated, an Engine that knows
+    one of the two alone would refuse managers that have the other.
+    """
+    if not mode.decide(spec, host).is_classic:
+        return True
+    identity = node_identity(spec, host, loaded)
+    pem = host.files.read(paths.ENGINE_CERTIFICATE)
+    authorities = host.files.read(paths.ENGINE_AUTHORITIES) or ""
+    signed = read_signed(host, pem, authorities)
+    if not has_all_authorities(signed, identity) or reason_for_new(signed, identity):
+        return False
+    restart = Pending.parse(host.files.read(paths.RESTART_PENDING))
+    return not awaits_restart(restart) and not host.files.exists(paths.PORT_PENDING)
+
+
+def diff(spec: Spec, state: PortState) -> Plan:
+    """Open the port in a classic Swarm, and close it in any other.
+
+    The files come first, then systemd reads them, then a restart of the Engine is marked as due,
+    which the step `restart` makes when it is this node's turn. Blocks where the Engine's unit would
+    leave the port without TLS, or does not take it.
+    """
+    if state.classic is None:
+        return _close(state) or done("native Swarm: the Engine needs no port")
+    obstacle = _fault_of_unit(state)
+    if obstacle is None and not spec.is_server:
+        obstacle = _wait_for_certificate(state.classic)
+    if obstacle is not None:
+        return obstacle
+
+    changes = _secret_files(state, state.classic)
+    changes += _unit_files(state, state.classic)
+    if changes:
+        return change(*_mark_pending(), *changes)
+    unfinished = _take_over(state)
+    if unfinished is not None:
+        return unfinished
+    if state.socket.enabled != "enabled":
+        return change(EnableUnit(paths.ENGINE_PORT_UNIT))
+    if _runs_without_port(state):
+        return block(
+            f"the Engine runs without its port: {paths.ENGINE_PORT_UNIT} is {state.socket.active}",
+            fix=f"ss -ltnp 'sport = :{paths.ENGINE_PORT}'; once that is free: systemctl restart "
+            "docker.service",
+        )
+    return done(f"the Engine's port is {state.classic.address}:{paths.ENGINE_PORT}")
+
+
+def _fault_of_unit(state: PortState) -> Plan | None:
+    """Block where docker.service gives dockerd options with which the port cannot be had."""
+    flags = engine_options.flags(state.engine.command)
+    config_file = flags.get("config-file")
+    if config_file is not None and config_file.values != (str(paths.DAEMON_JSON),):
+        return block(
+            f"{config_file.place} gives dockerd another file than {paths.DAEMON_JSON}, so that its "
+            "port would have no TLS",
+            fix=f"take --config-file out of {config_file.place}, and systemctl daemon-reload",
+        )
+    if not _takes_sockets(state):
+        return block(
+            "docker.service does not take its sockets from systemd (there is no -H fd://), so the "
+            "Engine gets no port for a classic Swarm",
+            fix="systemctl edit --full docker.service, and give dockerd -H fd:// in ExecStart",
+        )
+    return None
+
+
+def _takes_sockets(state: PortState) -> bool:
+    """Whether dockerd uses the sockets that systemd passes to it; yes if that cannot be told."""
+    try:
+        options = engine_options.parse(state.daemon_json)
+        hosts = options.get("hosts", ())
+    except ValueError:
+        return True  # the next step says what is wrong with it
+    flags = engine_options.flags(state.engine.command)
+    if "hosts" in flags:
+        hosts = flags["hosts"].values
+    if not state.engine.command:
+        return True
+    return any(host in ("fd://", "fd://*") for host in hosts)
+
+
+def _wait_for_certificate(classic: ClassicState) -> Plan | None:
+    """What a worker waits for as long as it has no certificate of any use."""
+    identity = classic.identity
+    if names_this_node(classic.signed, identity) or names_this_node(classic.certificate, identity):
+        return None
+    if not classic.is_admitted:
+        return wait("this node to be admitted to Consul")
+    return wait("a server to sign the certificate of its Engine's port")
+
+
+def _runs_without_port(state: PortState) -> bool:
+    """Whether the port is closed although the Engine's last start should have opened it.
+
+    Another program may have the port, or somebody has stopped the socket.
+    """
+    # If the file does not say so yet, the next step has to write it, or says why it cannot.
+    is_secured = '"tlsverify": true' in (state.daemon_json or "")
+    is_open = state.socket.is_active
+    if is_open or awaits_restart(state.restart):
+        return False
+    return state.engine.is_active and is_secured
+
+
+def _secret_files(state: PortState, classic: ClassicState) -> list[Change]:
+    """Write the token, the CAs and the certificate, where they are not as they should be."""
+    changes = _write_secret(state, paths.ENGINE_ENVIRONMENT, classic.environment.reveal())
+    identity = classic.identity
+    if classic.authorities:
+        changes += _write_secret(state, paths.ENGINE_AUTHORITIES, _pem_of(classic.authorities))
+        reason = reason_for_new(classic.certificate, identity)
+        if reason:
+            authority = classic.authorities[0]
+            changes.append(
+                IssueCertificate(
+                    paths.ENGINE_CERTIFICATE,
+                    seed=authority.seed,
+                    authority=authority.certificate,
+                    names=(identity.hostname,),
+                    lifetime_s=ENGINE_LIFETIME_S,
+                    reason=reason,
+                    addresses=identity.addresses,
+                )
+            )
+    elif names_this_node(classic.signed, identity):
+        signed = state.files[paths.ENGINE_SIGNED]
+        changes += _write_secret(state, paths.ENGINE_AUTHORITIES, _authorities_in(signed))
+        changes += _write_secret(state, paths.ENGINE_CERTIFICATE, _certificate_in(signed))
+    return changes
+
+
+def _write_secret(state: PortState, path: Path, text: str) -> list[Change]:
+    if state.files[path] == text:
+        return []
+    return [WriteSecret(path, Secret(text))]
+
+
+def _unit_files(state: PortState, classic: ClassicState) -> list[Change]:
+    """Write systemd's files: the socket last, which is never there for an Engine without TLS."""
+    changes: list[Change] = []
+    if state.files[paths.ENGINE_DROP_IN] != DROP_IN:
+        changes.append(WriteFile(paths.ENGINE_DROP_IN, DROP_IN, 0o644))
+    socket = SOCKET.format(address=classic.address)
+    if state.files[paths.ENGINE_PORT_SOCKET] != socket:
+        if state.socket.exists:  # it would stay at its old address
+            changes.append(DisableUnit(paths.ENGINE_PORT_UNIT))
+        changes.append(WriteFile(paths.ENGINE_PORT_SOCKET, socket, 0o644))
+    return changes
+
+
+def _mark_pending() -> tuple[Change, Change]:
+    """Before the files: after a kill between two of them, the next round goes on from the mark.
+
+    The time of the restart is 0, because the Engine may start by itself before the files are whole.
+    """
+    restart = Pending("restart", 0)
+    return (
+        WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600),
+        WriteFile(paths.RESTART_PENDING, restart.dump(), 0o600),
+    )
+
+
+def _take_over(state: PortState) -> Plan | None:
+    """Once the files are right, have systemd read them, then mark the Engine's restart as due."""
+    if state.pending is None:
+        return None
+    if state.pending != _UNITS_LOADED:
+        return change(ReloadUnits(), WriteFile(paths.PORT_PENDING, _UNITS_LOADED, 0o600))
+    restart = Pending("restart", state.now_s)
+    return change(
+        WriteFile(paths.RESTART_PENDING, restart.dump(), 0o600),
+        RemoveFile(paths.PORT_PENDING),
+    )
+
+
+def _close(state: PortState) -> Plan | None:
+    """Take away what there is: the socket first, for without the rest it has no TLS."""
+    changes = _remove_units(state)
+    if changes:
+        return change(*_mark_pending(), *changes)
+    return _take_over(state) or _remove_files(state)
+
+
+def _remove_units(state: PortState) -> list[Change]:
+    """Take the port from systemd. `_take_over` and `undo` see to the Engine's restart."""
+    changes: list[Change] = []
+    if state.files[paths.ENGINE_PORT_SOCKET] is not None and state.socket.exists:
+        changes.append(DisableUnit(paths.ENGINE_PORT_UNIT))
+    for path in _UNIT_FILES:
+        if state.files[path] is not None:
+            changes.append(RemoveFile(path))
+    return changes
+
+
+def _remove_files(state: PortState) -> Plan | None:
+    """Remove the files with secrets, as soon as nothing names them to the Engine any more.
+
+    systemd names none of them now. daemon.json may still name those of TLS, until the step `engine`
+    has written it.
+    """
+    is_tls_in_use = str(paths.ENGINE_TLS) in (state.daemon_json or "")
+    removals = []
+    for path in _FILES:
+        is_in_use = is_tls_in_use and paths.ENGINE_TLS in path.parents
+        if state.files[path] is not None and not is_in_use:
+            removals.append(RemoveFile(path))
+    if not removals:
+        return None
+    return change(*removals)
+
+
+def undo(_spec: Spec, state: PortState) -> Plan:
+    """Take the port away, and restart the Engine at once: the step `restart` runs no more."""
+    changes = _remove_units(state)
+    if changes:
+        return change(WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600), *changes)
+    if state.pending is not None:
+        changes = [ReloadUnits()]
+        if state.engine.is_active:
+            changes.append(RestartUnit(paths.ENGINE_UNIT, "its port was closed"))
+        return change(*changes, RemoveFile(paths.PORT_PENDING))
+    return _remove_files(state) or done("the Engine has no port from nodeagent")
+
+
+STEP = Step("port", requires=("secrets",), observe=observe, diff=diff, undo=undo)

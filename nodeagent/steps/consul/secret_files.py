@@ -1,0 +1,411 @@
+"""The step `secrets`: this node's keys, tokens and certificate, in the files that Consul reads.
+
+`/etc/nodeagent/secrets.json` holds what the cluster's nodes share. The node adds a file with tokens
+that it makes itself, and a server also issues its own certificate. From these the step writes four
+files: the CAs, the certificate with its key, the gossip key with the tokens of Consul's agent, and
+the tokens that this program shows to Consul.
+
+They are not part of consul.json, because they change while Consul runs, and it reads them again on
+a reload, without a restart. This step only marks that a reload is due; the step `consul` does it.
+
+`diff` blocks, and changes nothing, while secrets.json is unusable, out of date or of another
+cluster. The steps after this one get the node's secrets from `read`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from nodeagent import paths
+from nodeagent.converge.changes import WriteFile, WriteSecret
+from nodeagent.converge.cluster_changes import IssueCertificate, MakeNodeToken
+from nodeagent.converge.plan import Plan, Step, block, change, done
+from nodeagent.errors import HostError, Problem, Secret, SpecError
+from nodeagent.machine import json_text
+from nodeagent.machine.model import Certificate
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import secrets
+from nodeagent.spec.secrets import Keys, NodeTokens, Secrets, ServerSecrets, WorkerSecrets
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.consul import consul_config
+from nodeagent.steps.consul.consul_state import private_text
+
+_FILES = (
+    paths.CONSUL_AUTHORITIES,
+    paths.CONSUL_CERTIFICATE,
+    paths.CONSUL_KEYS,
+    paths.CONSUL_TOKENS,
+)
+
+
+@dataclass(frozen=True)
+class LoadedSecrets:
+    """The content of secrets.json, and what derives from it."""
+
+    secrets: Secrets
+    keys: Keys
+    authorities: tuple[Certificate, ...]  # the cluster's CAs; the first one signs
+    generations: tuple[str, ...] = ()  # of the tokens that servers accept; a worker knows none
+
+
+@dataclass(frozen=True)
+class SecretsState:
+    """What is on this machine; all but the first two fields stay empty where security is off."""
+
+    hostname: str
+    now: float = 0.0  # in s since 1970
+    problem: Problem | None = None  # why secrets.json cannot be used
+    loaded: LoadedSecrets | None = None
+    certificate: Certificate | None = None  # Consul's; None if it is missing or damaged
+    is_current: bool = False  # that certificate is signed by the CA that is in use
+    node_tokens: str | None = field(default=None, repr=False)  # the text of a NodeTokens
+    files: Mapping[Path, str | None] = field(default_factory=dict, repr=False)
+    keyring: str | None = field(default=None, repr=False)  # Consul's own file of gossip keys
+    is_in_touch: bool = False  # Consul with its cluster; asked where the keyring lacks our key
+
+
+def observe(spec: Spec, host: Host) -> SecretsState:
+    """Read the secrets and Consul's files.
+
+    Consul itself is only asked where its gossip keys are not ours.
+    """
+    hostname = host.network.hostname()
+    now = host.clock.now()
+    if not spec.is_secured:
+        return SecretsState(hostname, now)
+    try:
+        loaded = _load(spec, host)
+    except SpecError as error:
+        return SecretsState(hostname, now, error.problems[0])
+
+    files = {path: private_text(host.files, path) for path in _FILES}
+    pem = files[paths.CONSUL_CERTIFICATE] or ""
+    try:
+        certificate = host.pki.certificates(pem)[0]
+        is_current = host.pki.is_signed(pem, loaded.secrets.authorities[0])
+    except HostError:  # there is none, or it is damaged: another one takes its place
+        certificate = None
+        is_current = False
+    keyring = host.files.read(paths.CONSUL_KEYRING)
+    has_other_keys = keyring is not None and not _has_our_key(keyring, loaded.keys)
+    return SecretsState(
+        hostname,
+        now,
+        loaded=loaded,
+        certificate=certificate,
+        is_current=is_current,
+        node_tokens=host.files.read(paths.NODE_TOKEN),
+        files=files,
+        keyring=keyring,
+        is_in_touch=has_other_keys and _is_in_touch(host),
+    )
+
+
+def _is_in_touch(host: Host) -> bool:
+    """Whether the Consul that runs here reaches its cluster: then its gossip keys are right."""
+    try:
+        alive_members = [member for member in host.consul.members() if member.alive]
+        if len(alive_members) > 1:
+            return True
+        is_alone = any(member.server for member in alive_members)  # it leads itself with any key
+        return not is_alone and host.consul.leader() != ""
+    except HostError:
+        return False
+
+
+def read(spec: Spec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
+    """Return this node's secrets and its own tokens, for the steps after this one.
+
+    Raises HostError when they have gone or changed since this step was done: the next round begins
+    with this step again, which says what is wrong.
+    """
+    try:
+        loaded = _load(spec, host)
+        own_tokens = NodeTokens.parse(host.files.read(paths.NODE_TOKEN) or "")
+    except SpecError as error:
+        raise HostError("read", paths.SECRETS, error.sentence) from error
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise HostError("read", paths.NODE_TOKEN, "it is damaged or gone") from error
+    return loaded, own_tokens
+
+
+def _load(spec: Spec, host: Host) -> LoadedSecrets:
+    """Raises SpecError when the secrets are missing, open to others, or wrong."""
+    pki = host.pki
+    node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, pki)
+    authorities = []
+    for pem in node_secrets.authorities:
+        certificates = pki.certificates(pem)
+        authorities.append(certificates[0])
+    generations = []
+    if isinstance(node_secrets, ServerSecrets):
+        for seed in node_secrets.seeds("tokens"):
+            generations.append(secrets.generation(pki, seed))
+    return LoadedSecrets(
+        node_secrets,
+        keys=secrets.keys(node_secrets, pki),
+        authorities=tuple(authorities),
+        generations=tuple(generations),
+    )
+
+
+def diff(spec: Spec, state: SecretsState) -> Plan:
+    """Give the node tokens of its own, then Consul's files, each where it is not as it should be.
+
+    Blocks where secrets.json cannot be used, is out of date by this machine's clock, or belongs to
+    another cluster than the running Consul.
+    """
+    if state.problem:
+        hint = state.problem.hint
+        sentence = str(state.problem).removesuffix(f" ({hint})")
+        return block(sentence, fix=hint)
+    loaded = state.loaded
+    if loaded is None:
+        return done("security is off: nothing in this cluster is encrypted or authenticated")
+    for authority in loaded.authorities:
+        if authority.validity(state.now) != "in date":
+            return _out_of_date("the cluster's CA certificate", authority, state.now)
+    if state.keyring is not None and not _has_our_key(state.keyring, loaded.keys):
+        return _other_keyring(spec, state)
+
+    own_tokens = None
+    if state.node_tokens is not None:
+        try:
+            own_tokens = NodeTokens.parse(state.node_tokens)
+        except (ValueError, TypeError, KeyError, AttributeError):
+            return block(f"{paths.NODE_TOKEN} is damaged", fix=f"rm {paths.NODE_TOKEN}")
+    # In Consul's ACLs all servers share one token, and each worker has its own.
+    generation = "" if spec.is_server else loaded.keys.generation
+    if own_tokens is None or (generation and generation not in own_tokens.tokens):
+        recovery = _recovery_token(state.files[paths.CONSUL_KEYS])
+        return change(MakeNodeToken(paths.NODE_TOKEN, own_tokens, generation, recovery))
+    return _update_files(spec, state, loaded, own_tokens)
+
+
+def _update_files(
+    spec: Spec, state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
+) -> Plan:
+    """Write those of Consul's files that are not as they should be."""
+    if _has_outdated_client_certificate(state, loaded.secrets):
+        assert state.certificate is not None
+        return _out_of_date("the workers' certificate", state.certificate, state.now)
+    changes = [
+        *_certificate_changes(spec, state, loaded),
+        *_key_changes(state, loaded, own_tokens),
+    ]
+    if changes:
+        return _apply_with_reload(state, changes)
+    return done(_time_left(state))
+
+
+def _apply_with_reload(state: SecretsState, changes: list[WriteSecret | IssueCertificate]) -> Plan:
+    """Write the files, and have a Consul that may have read the old ones read them again."""
+    is_first_time = all(text is None for text in state.files.values())
+    is_for_consul = any(file.path != paths.CONSUL_TOKENS for file in changes)
+    if is_for_consul and not is_first_time:
+        # Before the files, so that a kill after any of them leaves the reload to be made.
+        return change(WriteFile(paths.CONSUL_RELOAD_PENDING, "", 0o600), *changes)
+    return change(*changes)
+
+
+def _recovery_token(consul_keys: str | None) -> Secret | None:
+    """The token for the local agent that a running Consul was given; it reloads for no other."""
+    try:
+        acl_tokens = json_text.parse(consul_keys or "")["acl"]["tokens"]
+        return Secret(str(acl_tokens["agent_master"]))
+    except (ValueError, TypeError, KeyError):
+        return None
+
+
+def _has_outdated_client_certificate(state: SecretsState, node_secrets: Secrets) -> bool:
+    """Whether a worker's certificate is in place and of no use. It cannot issue another itself."""
+    if isinstance(node_secrets, ServerSecrets) or state.certificate is None:
+        return False
+    certificate_here = state.files[paths.CONSUL_CERTIFICATE]
+    if certificate_here != node_secrets.certificate.reveal():
+        return False
+    return state.certificate.validity(state.now) != "in date"
+
+
+def _certificate_changes(
+    spec: Spec, state: SecretsState, loaded: LoadedSecrets
+) -> list[WriteSecret | IssueCertificate]:
+    """Bring Consul the CAs and this node's certificate, which a server issues itself."""
+    changes: list[WriteSecret | IssueCertificate] = []
+    node_secrets = loaded.secrets
+    authorities = "".join(node_secrets.authorities)
+    if state.files[paths.CONSUL_AUTHORITIES] != authorities:
+        changes.append(WriteSecret(paths.CONSUL_AUTHORITIES, Secret(authorities)))
+    if isinstance(node_secrets, WorkerSecrets):
+        certificate = node_secrets.certificate
+        if state.files[paths.CONSUL_CERTIFICATE] != certificate.reveal():
+            changes.append(WriteSecret(paths.CONSUL_CERTIFICATE, certificate))
+        return changes
+
+    names = certificate_names(spec, state.hostname)
+    lifetime_s = spec.consul.certificate_lifetime_s
+    reason = _reason_to_issue(state, names, lifetime_s, loaded.authorities[0])
+    if reason:
+        changes.append(
+            IssueCertificate(
+                paths.CONSUL_CERTIFICATE,
+                seed=node_secrets.seeds("ca")[0],
+                authority=node_secrets.authorities[0],
+                names=names,
+                lifetime_s=lifetime_s,
+                reason=reason,
+            )
+        )
+    return changes
+
+
+def certificate_names(spec: Spec, hostname: str) -> tuple[str, ...]:
+    """Return the DNS names in a server's certificate, the datacenter's common one first.
+
+    Consul's clients look for that one (`verify_server_hostname`); no worker's certificate has it.
+    """
+    server = f"server.{spec.datacenter}.{spec.domain}"
+    return server, f"{hostname}.{server}"
+
+
+def _reason_to_issue(
+    state: SecretsState, names: tuple[str, ...], lifetime_s: int, authority: Certificate
+) -> str:
+    """Why this server needs another certificate; "" when it does not."""
+    if state.certificate is None:
+        return "there is none"
+    if state.certificate.names != names:
+        return "the one here names another server"
+    if not state.is_current:
+        return "the one here is of another CA"
+    return reason_to_renew(state.certificate, state.now, lifetime_s, authority)
+
+
+def reason_to_renew(
+    certificate: Certificate, now: float, lifetime_s: float, authority: Certificate
+) -> str:
+    """Return why the time calls for another certificate, as the log says it; "" if it does not."""
+    validity = certificate.validity(now, lifetime_s, authority)
+    if validity == "not valid yet":
+        return "the one here is not valid yet"
+    if validity == "due for renewal":
+        return "half of the old one's lifetime is over"
+    return ""
+
+
+def _key_changes(
+    state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
+) -> list[WriteSecret]:
+    """Write the gossip key and tokens for Consul, and the tokens that this program shows to it."""
+    keys = loaded.keys
+    node_token = secrets.own_token(keys, own_tokens, state.hostname)
+    # Consul 1.11 renamed agent_master and master, and still takes these names.
+    acl_tokens = {"agent_master": own_tokens.recovery.reveal()}
+    if node_token:
+        acl_tokens["agent"] = node_token.reveal()
+    if keys.server_token:
+        acl_tokens["master"] = keys.server_token.reveal()
+    for_consul = {
+        "encrypt": keys.gossip[0].reveal(),
+        "acl": {"tokens": acl_tokens},
+    }
+    token_in_use = node_token or keys.enrolment
+    for_program = {
+        "recovery": own_tokens.recovery.reveal(),
+        "token": token_in_use.reveal(),
+        "agent": node_token.reveal() if node_token else "",
+        "serial": loaded.secrets.serial,
+    }
+    contents = {
+        paths.CONSUL_KEYS: for_consul,
+        paths.CONSUL_TOKENS: for_program,
+    }
+    changes = []
+    for path, content in contents.items():
+        text = json.dumps(content, indent=1) + "\n"
+        if state.files[path] != text:
+            changes.append(WriteSecret(path, Secret(text)))
+    return changes
+
+
+def _has_our_key(keyring: str, keys: Keys) -> bool:
+    """Whether Consul's keyring holds one of our gossip keys; yes if the file is damaged."""
+    try:
+        known_keys = json_text.parse(keyring)
+    except ValueError:
+        return True  # Consul itself says what is wrong with it
+    if not isinstance(known_keys, list):
+        return True
+    return any(key.reveal() in known_keys for key in keys.gossip)
+
+
+def _other_keyring(spec: Spec, state: SecretsState) -> Plan:
+    """Block: Consul prefers its keyring to the key in its configuration, and one of them is wrong.
+
+    Where Consul is in touch with the cluster the keyring is right, and without it this node would
+    drop out.
+    """
+    source = "a server that is in the cluster" if spec.is_server else "newer user-data for workers"
+    bring = f"bring secrets.json of {source}: nodeagent install --secrets FILE"
+    if state.is_in_touch:
+        return block(
+            f"the gossip key of {paths.SECRETS} is not this cluster's: Consul reaches the cluster "
+            f"with the one in {paths.CONSUL_KEYRING}",
+            fix=bring,
+        )
+    stop = f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}"
+    if spec.consul.runtime == "container":
+        docker = f"docker --host unix://{paths.SYSTEM_ENGINE_SOCKET}"
+        stop = f"systemctl stop {paths.AGENT_UNIT} && {docker} stop {consul_config.CONTAINER}"
+    set_aside = f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.old"
+    return block(
+        f"Consul keeps other gossip keys in {paths.CONSUL_KEYRING} than the one in "
+        f"{paths.SECRETS}, and uses them first",
+        fix=f"{bring}; if this stays, the key was rotated while this node was away: {stop} && "
+        f"{set_aside} && systemctl start {paths.AGENT_UNIT}",
+    )
+
+
+def _out_of_date(subject: str, certificate: Certificate, now: float) -> Plan:
+    """Block on a certificate that came with secrets.json, and that this node cannot renew."""
+    subject = f"{subject} in {paths.SECRETS}"
+    if certificate.validity(now) == "not valid yet":
+        return block_until_valid(subject, certificate, now)
+    days = (now - certificate.not_after) / 86400
+    return block(
+        f"{subject} expired {days:.0f} days ago, by this machine's clock",
+        fix="date; if it is right, bring the secrets of a server that is in the cluster",
+    )
+
+
+def block_until_valid(subject: str, certificate: Certificate, now: float) -> Plan:
+    """Block on a certificate that is not valid yet: a clock is wrong, most likely this machine's.
+
+    What is issued is valid on clocks that are up to an hour behind the issuer's.
+    """
+    hours = (certificate.not_before - now) / 3600
+    return block(
+        f"{subject} is not valid yet, for another {hours:.1f} hours, by this machine's clock",
+        fix="date; timedatectl set-ntp true",
+    )
+
+
+def _time_left(state: SecretsState) -> str:
+    """The step's summary, in the largest unit of which at least two are left."""
+    assert state.certificate is not None
+    left_s = state.certificate.not_after - state.now
+    unit = "minutes"
+    count = left_s // 60
+    if left_s >= 2 * 86400:
+        unit = "days"
+        count = left_s // 86400
+    elif left_s >= 2 * 3600:
+        unit = "hours"
+        count = left_s // 3600
+    return f"certificate valid for {count:.0f} more {unit}"
+
+
+STEP = Step("secrets", requires=("identity",), observe=observe, diff=diff)

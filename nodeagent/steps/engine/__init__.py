@@ -1,0 +1,1 @@
+"""The steps that configure the Docker Engine and restart it."""

@@ -1,0 +1,203 @@
+"""The step `engine`: the user's Engine runs with the options the spec asks for, beside the owner's.
+
+`engine_state` reads the Engine's files, unit and answers. `diff` merges the spec's options into
+daemon.json, by the rules of `spec.engine_options`, and refuses what this Engine cannot have. From
+there on `engine_trial` has the Engine run with the new file, or brings the old one back.
+"""
+
+from __future__ import annotations
+
+from nodeagent import paths
+from nodeagent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit, WriteFile
+from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.machine import dockerd_flags
+from nodeagent.spec import daemon_json_rules, engine_options
+from nodeagent.spec.engine_options import Options, Record
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.engine import config_rollback
+from nodeagent.steps.engine.engine_state import EngineState, observe
+from nodeagent.steps.node import service_prerequisites
+from nodeagent.steps.swarm import overlay_mtu as mtu
+
+# The oldest Engine this version is tested with; also the first that knows cgroup v2
+# (https://docs.docker.com/engine/release-notes/20.10/).
+OLDEST = (20, 10)
+
+
+def diff(spec: Spec, state: EngineState) -> Plan:
+    """Merge the spec's options into daemon.json, and have the Engine run with that file.
+
+    Options that the Engine did not run with are taken back first, whatever else is wrong. Where the
+    merged options are those of the file already, there is nothing to write, and
+    `engine_trial.follow` sees whether the Engine runs with them.
+    """
+    unusable = _not_usable(state)
+    if unusable is not None:
+        return unusable
+    try:
+        record = Record.parse(state.record)
+    except ValueError:
+        return block(
+            f"{paths.ENGINE_RECORD} does not say which options are nodeagent's",
+            fix=f"rm {paths.ENGINE_RECORD}; the options in {paths.DAEMON_JSON} are then yours",
+        )
+    if record.fault:
+        return config_rollback.way_back(state, record)
+    try:
+        file_options = state.file_options
+    except ValueError as error:
+        return block(
+            f"{paths.DAEMON_JSON} cannot be read: {error}", fix=f"correct {paths.DAEMON_JSON}"
+        )
+    too_old = _too_old(state)
+    if too_old is not None:
+        return too_old
+    new_mtu = mtu.follow_interface(state.mtus)
+    if new_mtu is not None:
+        return change(new_mtu)
+    merged = _merge(spec, state, record)
+    if isinstance(merged, Plan):
+        return merged
+    if merged != file_options:
+        return config_rollback.begin(state, record, merged)
+    if state.candidate is not None:
+        return change(RemoveFile(paths.OPTIONS_CANDIDATE))
+    return config_rollback.follow(state, record)
+
+
+def _not_usable(state: EngineState) -> Plan | None:
+    """Return what keeps this machine from having an Engine that takes options from us."""
+    if state.unit.load == "masked":
+        fix = service_prerequisites.unmask(paths.ENGINE_UNIT, state.unit.enabled)
+        return block("docker.service is masked", fix=fix)
+    if state.has_snap:
+        return block(
+            "the Docker Engine here is the docker snap, which takes no options from "
+            f"{paths.DAEMON_JSON}",
+            fix="snap stop --disable docker; apt-get install docker.io (the snap's containers "
+            "stop, and their data stays in /var/snap/docker)",
+        )
+    if not state.unit.exists:
+        return block(
+            "no Docker Engine is installed (there is no docker.service)",
+            fix="apt-get install docker.io",
+        )
+    return None
+
+
+def _too_old(state: EngineState) -> Plan | None:
+    """Block for an Engine below OLDEST. The installed program may be newer than the running one."""
+    running = state.info.version if state.info else ""
+    for version in (state.version, running):
+        if version and dockerd_flags.version_of(version) < OLDEST:
+            return block(
+                f"Docker Engine {version} is too old",
+                fix=f"install {OLDEST[0]}.{OLDEST[1]} or newer",
+            )
+    return None
+
+
+def _merge(spec: Spec, state: EngineState, record: Record) -> Options | Plan:
+    """Return what daemon.json is to hold; a plan that blocks where this Engine cannot have that.
+
+    In a classic Swarm, the Engine gets its store once Consul knows its token. The note of that is
+    gone after a boot, so a store that is in the file already stays there.
+    """
+    file_options = state.file_options
+    flags = engine_options.flags(state.unit.command)
+    classic: Options = {}
+    if state.mode.is_classic:
+        is_in_file = file_options.get("cluster-store") == engine_options.STORE_URL
+        has_store = state.store_ready or is_in_file
+        classic = engine_options.classic(state.address, has_store=has_store)
+    has_option = dockerd_flags.version_of(state.version) >= mtu.OPTION_SINCE
+    is_narrow = state.mtus.for_overlays < mtu.USUAL
+    overlay_mtu = state.mtus.for_overlays if has_option and is_narrow else None
+    merged = engine_options.merge(
+        spec.engine, state.dns, file_options, record, flags, classic, overlay_mtu
+    )
+    if merged.conflict:
+        return block(merged.conflict, fix=merged.fix)
+    refusal, fix = daemon_json_rules.refusal(
+        merged.options,
+        state.version,
+        has_consul=state.has_consul,
+        is_classic=state.mode.is_classic,
+        flags=engine_options.flag_values(flags),
+    )
+    if refusal:
+        return block(refusal, fix=fix)
+    return merged.options
+
+
+def as_found(spec: Spec, state: EngineState) -> Plan:
+    """Say which options an adopted Engine goes without."""
+    if state.info is None:
+        return wait("docker.service to answer on its socket")
+    new_mtu = mtu.follow_interface(state.mtus)
+    if new_mtu is not None:  # only a note, so that one restart will do for all options
+        return change(new_mtu)
+    summary = f"Docker Engine {state.info.version}, as found"
+    try:
+        merged = _merge(spec, state, Record.parse(None))
+        present = state.file_options
+    except ValueError:
+        return done(summary)
+    if isinstance(merged, Plan):
+        return done(f"{summary}; it cannot have the spec's options: {merged.blocked}")
+    names = ", ".join(name for name, value in sorted(merged.items()) if present.get(name) != value)
+    return done(f"{summary}; later: {names}" if names else summary)
+
+
+def undo(_spec: Spec, state: EngineState) -> Plan:
+    """Take our options out of daemon.json, have the Engine read it, and remove our notes.
+
+    Where only the owner's options are left, the file is what it was before us, to the byte.
+    """
+    if state.record is None:
+        return done("the Engine has no options from nodeagent")
+    try:
+        record = Record.parse(state.record)
+        file_options = state.file_options
+    except ValueError as error:
+        return block(
+            f"{paths.DAEMON_JSON} or {paths.ENGINE_RECORD} cannot be read: {error}",
+            fix=f"correct {paths.DAEMON_JSON}, or rm {paths.ENGINE_RECORD}; then try again",
+        )
+    owners = engine_options.owners_alone(file_options, record)
+    if owners != file_options:
+        return _give_back(state, owners)
+    if state.due is not None and state.unit.is_active:
+        if state.due.kind != "restart":
+            return change(config_rollback.pend("restart", state))
+        if not state.is_restarted:
+            return change(RestartUnit(paths.ENGINE_UNIT, f"{paths.DAEMON_JSON} changed"))
+    notes = (
+        paths.RESTART_PENDING,
+        paths.OPTIONS_CANDIDATE,
+        paths.ORIGINAL_DAEMON_JSON,
+        paths.ENGINE_RECORD,
+    )
+    return change(*(RemoveFile(path) for path in notes))
+
+
+def _give_back(state: EngineState, owners: Options) -> Plan:
+    """Write daemon.json with the owner's options alone; without any, there was no file."""
+    restart = config_rollback.pend("restart", state)
+    if state.original is None and engine_options.is_same(owners, {}):
+        return change(restart, RemoveFile(paths.DAEMON_JSON))
+    text = engine_options.dump(owners)
+    if state.original is not None:
+        original_options = engine_options.parse(state.original)
+        if engine_options.is_same(original_options, owners):
+            text = state.original
+    return change(restart, WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
+
+
+STEP = Step(
+    "engine",
+    requires=("kernel", "dns", "port"),
+    observe=observe,
+    diff=diff,
+    undo=undo,
+)

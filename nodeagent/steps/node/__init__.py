@@ -1,0 +1,1 @@
+"""The steps that prepare the machine itself: identity, disks, kernel, DNS and routing rules."""

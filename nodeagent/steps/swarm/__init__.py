@@ -1,0 +1,1 @@
+"""The steps that create or join the Swarm, and keep its list of nodes up to date."""

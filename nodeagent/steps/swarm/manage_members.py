@@ -1,0 +1,495 @@
+"""The step `members`: one server removes, drains and promotes the cluster's other nodes.
+
+The acting server is the first by name, of those that have a vote and whose own check passes. There
+is no lock, because every change here can be made twice without harm. The acting server
+
+- removes old entries of living machines from the Swarm, and demotes dead managers that were
+  replaced,
+- drains nodes that leave,
+- promotes workers that have become servers,
+- removes nodes that left, or that were gone for the whole grace period.
+
+Every server, acting or not, gives a node that joins the Swarm again what it had there
+(`places.py`), has nodes register again that the Swarm lists as down by mistake (`unheard.py`), and
+names workers that Consul has forgotten (`forgotten.py`).
+
+The trouble that this step sees is another node's, so an error in it leaves its own node ready, and
+the step is tried again. A worker's root must not be able to have other nodes promoted, demoted or
+removed: host names and registrations count only where `MembersState.is_at` confirms them.
+
+`members_state.py` has what is observed, and `absence.py` the grace periods. The reasons are in
+`docs/decisions/0015-who-is-gone.md`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from nodeagent import paths
+from nodeagent.converge.changes import Change
+from nodeagent.converge.cluster_changes import (
+    ChangeSwarmNode,
+    DeleteKeys,
+    DeregisterFormer,
+    PublishSwarm,
+    RemoveFromConsul,
+    RemoveSwarmNode,
+    SetMinQuorum,
+    UpdateRecord,
+)
+from nodeagent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.errors import HostError, Secret
+from nodeagent.machine.model import NODE_SERVICE, SwarmNode
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.consul import acl
+from nodeagent.steps.node.adoption import ADOPTED
+from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.records import swarm_record
+from nodeagent.steps.records.drain_records import is_able
+from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.swarm import absent_nodes as absence
+from nodeagent.steps.swarm import (
+    mode,
+    orphaned_workers,
+    overlay_mtu,
+    saved_labels,
+    stale_node_status,
+    swarm_nodes,
+)
+from nodeagent.steps.swarm.members_state import (
+    MembersState,
+    departures,
+    node_names,
+    why_managers_needed,
+    why_needed,
+)
+
+
+def observe(spec: Spec, host: Host) -> MembersState | None:
+    """Return None on a worker; little more than whose turn it is on a server that does not act."""
+    if not spec.is_server:
+        return None
+    state = observe_servers(host)
+    if not state.acting:
+        return state
+    engine = host.engine.info()
+    is_classic = mode.decide(spec, host, engine).is_classic
+    state = observe_nodes(spec, host, state, is_classic=is_classic)
+    if spec.is_secured:
+        tokens = host.consul.tokens().values()  # the step `access` has asked for them, too
+        state = replace(state, token_holders=frozenset(map(acl.holder, tokens)))
+    state = replace(
+        state,
+        unheard=host.files.read(paths.UNHEARD),
+        monotonic_s=host.clock.monotonic(),
+    )
+    if state.acting != state.node:
+        return state
+    return _observe_as_acting(spec, host, state, is_classic=is_classic)
+
+
+def observe_nodes(spec: Spec, host: Host, state: MembersState, *, is_classic: bool) -> MembersState:
+    """Add what the nodes have registered, the cluster's record and the Swarm's list of nodes."""
+    return replace(
+        state,
+        registered=host.consul.registrations(NODE_SERVICE),
+        entries=host.consul.get(spec.key_prefix),
+        swarm=() if is_classic else host.engine.swarm_nodes(),
+    )
+
+
+def observe_as_able(spec: Spec, host: Host) -> MembersState | None:
+    """Return the native Swarm's cluster on one server, and None on all other nodes.
+
+    It is chosen as the acting one is, but among those of a release that drains and gives labels.
+    """
+    if not spec.is_server:
+        return None
+    registered = host.consul.registrations(NODE_SERVICE)
+    unable = {node for node, service in registered.items() if not is_able(service)}
+    # A worker's root can register anything. Then several servers act, which does no harm.
+    unable.discard(host.network.hostname())
+    state = observe_servers(host, but=unable)
+    if state.acting != state.node or mode.decide(spec, host, host.engine.info()).is_classic:
+        return None
+    return observe_nodes(spec, host, state, is_classic=False)
+
+
+def observe_servers(host: Host, but: Collection[str] = ()) -> MembersState:
+    """Find out which server is to act."""
+    node = host.network.hostname()
+    passing = host.consul.passing(NODE_SERVICE)
+    voters = host.consul.voters()  # names by node ids
+    state = MembersState(
+        node,
+        acting="",
+        members=host.consul.members(),
+        voters=tuple(voters.values()),
+        passing=passing,
+    )
+    own_members = [member for member in state.members if member.name == node]
+    has_vote = any(member.node_id in voters for member in own_members)
+    candidates = state.alive.intersection(state.voters).difference(but)
+    if candidates & passing:  # else they may all be waiting for this very step
+        candidates &= passing
+    acting = min(candidates, default="")
+    return replace(state, acting=acting, has_vote=has_vote)
+
+
+def _observe_as_acting(
+    spec: Spec, host: Host, state: MembersState, *, is_classic: bool
+) -> MembersState:
+    join_tokens = () if is_classic else host.engine.swarm_tokens()
+    state = replace(
+        state,
+        now=host.clock.now(),
+        catalogue=host.consul.node_ids(),
+        join_tokens=tuple(map(Secret, join_tokens)),
+        min_quorum=host.consul.min_quorum(),
+    )
+    tasks = _tasks_of_leavers(spec, host, state)
+    state = replace(state, tasks=tasks, failed_outsiders=_failed_outsiders(spec, host, state))
+    evidence = {}
+    for node in absence.overdue_nodes(spec, state):
+        evidence[node] = _evidence(spec, host, node)
+    state = replace(state, evidence=evidence)
+    if not spec.is_secured:
+        return state
+    is_removing = any(_nodes_to_remove(spec, state))
+    if not is_removing:
+        return state
+    return replace(
+        state,
+        tokens=host.consul.tokens(),
+        policies=host.consul.policies(),
+    )
+
+
+def _tasks_of_leavers(spec: Spec, host: Host, state: MembersState) -> dict[str, int]:
+    """Count the tasks that are left on nodes which ask to be drained, by their ids in the Swarm."""
+    listed_ids = {entry.id for entry in state.swarm}
+    tasks = {}
+    for leaver in departures(spec, state):
+        swarm_id = leaver.swarm_id
+        if leaver.is_to_be_drained and swarm_id in listed_ids:
+            tasks[swarm_id] = host.engine.swarm_tasks(swarm_id)
+    return tasks
+
+
+def _failed_outsiders(spec: Spec, host: Host, state: MembersState) -> tuple[str, ...]:
+    """Return the failed members of the gossip pool that are no nodes of the cluster.
+
+    Gossip brings a removed node back if another has not heard of its end yet, and Consul then lists
+    it as failed for three days. A member with services is the owner's, and stays.
+    """
+    known_names = {*node_names(spec, state), *state.alive}
+    names = []
+    for member in state.members:
+        name = member.name
+        if member.server or name in known_names or state.in_swarm(name):
+            continue
+        is_listed = name in state.catalogue and re.fullmatch(NODE_NAME, name)
+        if is_listed and not host.consul.has_services(name):
+            names.append(name)
+    return tuple(names)
+
+
+def _evidence(spec: Spec, host: Host, node: str) -> str:
+    """Ask the provider whether it still has a machine; return its objection to removing it, or "".
+
+    The owner's program (`reaper.evidence`) succeeds when the machine is gone for good.
+    """
+    if spec.reaper.evidence is None:
+        return ""
+    try:
+        host.systemd.notify(WATCHDOG="1")  # many may be due at once, and each takes its time
+        host.systemd.execute(spec.reaper.evidence, node)
+    except HostError as error:
+        return error.cause
+    return ""
+
+
+def diff(spec: Spec, state: MembersState | None) -> Plan:
+    if state is None:
+        return done("the servers manage the members")
+    if not state.has_vote:  # whoever replaces one server after another waits for this
+        return wait("Consul to give this server a vote")
+    changes = [*_restore_places(spec, state)]  # before old entries go: they tell what a node had
+    changes += stale_node_status.reconnect(state)
+    if state.acting != state.node:
+        if changes:
+            return change(*changes)
+        acting = state.acting or "nobody yet"
+        return done(f"{acting} manages the members", notice=orphaned_workers.notice(state))
+    if state.min_quorum != spec.servers:
+        changes.append(SetMinQuorum(spec.servers))
+    changes += _publish_new_join_tokens(spec, state)
+    changes += overlay_mtu.record_smallest(spec, state.registered, state.entries)
+    changes += absence.notes(spec, state)
+    changes += _deregister_replaced(state)
+    changes += map(RemoveFromConsul, state.failed_outsiders)
+    changes += _remove_old_entries(state)
+    changes += _demote_dead_managers(spec, state)
+    changes += _drain_leavers(spec, state)
+    changes += _promote_server(spec, state)
+    for node in _nodes_to_remove(spec, state):
+        if not why_needed(state, node):
+            changes += _remove_node(spec, state, node)
+    if changes:
+        return change(*changes)
+    summary = _summary(spec, state)
+    return done(summary, is_pending=_is_pending(spec, state), notice=orphaned_workers.notice(state))
+
+
+def _summary(spec: Spec, state: MembersState) -> str:
+    sentences = [*absence.summaries(spec, state)]
+    for leaver in departures(spec, state):
+        if leaver.is_to_be_drained:
+            tasks = state.tasks.get(leaver.swarm_id, 0)
+            sentences.append(f"{leaver.node} is leaving, and tasks are left on it: {tasks}")
+    if sentences:
+        return "; ".join(sentences)
+    nodes = node_names(spec, state)
+    return f"nodes: {len(nodes)}, and none is gone"
+
+
+def _is_pending(spec: Spec, state: MembersState) -> bool:
+    """Whether something here is about to change, so that it is worth looking again soon."""
+    for leaver in departures(spec, state):
+        if leaver.is_to_be_drained:
+            return True
+        if (leaver.has_left or leaver.is_released) and leaver.node in state.alive:
+            return True
+    return absence.ends_soon(spec, state)
+
+
+# -- nodes that leave on purpose
+
+
+def _drain_leavers(spec: Spec, state: MembersState) -> Iterator[Change]:
+    """Drain a node that asks for it, and tell it when no task is left."""
+    keys = Keys(spec.key_prefix)
+    for leaver in departures(spec, state):
+        node = leaver.node
+        key = keys.leaving(node)
+        is_back = node in state.alive and node in state.passing
+        if leaver.has_left and is_back:
+            yield DeleteKeys((key,), f"{node} has left, and is back")
+        if not leaver.is_to_be_drained:
+            continue
+        entries = state.in_swarm(node)
+        entry = swarm_nodes.by_id(entries, leaver.swarm_id)
+        if entry is not None and entry.availability != "drain":
+            reason = f"drain {node}, which leaves"
+            yield ChangeSwarmNode(entry.id, reason, availability="drain")
+        elif entry is None or not state.tasks.get(entry.id):
+            notice = f"drained {leaver.swarm_id}"
+            seen_index = state.entry(key).index
+            reason = f"tell {node} that it is drained"
+            yield UpdateRecord(key, notice, seen_index, reason)
+
+
+# -- nodes that are removed
+
+
+def _nodes_to_remove(spec: Spec, state: MembersState) -> Iterator[str]:
+    """Yield who left on purpose, and who was gone for long enough without an objection."""
+    for leaver in departures(spec, state):
+        if leaver.has_left and state.is_gone(leaver.node):
+            yield leaver.node
+        if leaver.is_released and leaver.node not in state.alive:
+            yield leaver.node
+    for node in absence.overdue_nodes(spec, state):
+        if not state.evidence.get(node):
+            yield node
+
+
+def _remove_node(spec: Spec, state: MembersState, node: str) -> list[Change]:
+    """Return what takes a node out of the cluster.
+
+    A manager is demoted first, and the rest follows in a later round: the Swarm refuses to remove a
+    manager.
+    """
+    is_released = any(each.is_released for each in departures(spec, state) if each.node == node)
+    entries = []
+    for entry in state.in_swarm(node):
+        if not is_released and not _is_renamed(state, node, entry):
+            entries.append(entry)
+    managers = swarm_nodes.managers(entries)
+    if managers:
+        return [_demote(manager) for manager in managers]
+    removals = [RemoveSwarmNode(entry.id, node) for entry in entries]
+    changes: list[Change] = [*removals, RemoveFromConsul(node)]
+    labels_key = saved_labels.key(spec, node)
+    if labels_key in state.entries:
+        reason = f"forget the labels of {node}"
+        changes.append(DeleteKeys((labels_key,), reason))
+    changes += acl.forgotten(spec, node, state.entries, state.tokens, state.policies)
+    return changes
+
+
+def _is_renamed(state: MembersState, node: str, entry: SwarmNode) -> bool:
+    """Whether this entry is in use by a machine that has another name now.
+
+    The Swarm goes on listing the old name for a while.
+    """
+    for name, service in state.registered.items():
+        if name == node:
+            continue
+        is_in_use = swarm_nodes.registered_id(service) == entry.id
+        if is_in_use and state.is_at(name, entry):
+            return True
+    return False
+
+
+def _demote(manager: SwarmNode) -> Change:
+    reason = f"demote {manager.name}, which is gone"
+    return ChangeSwarmNode(manager.id, reason, role="worker")
+
+
+# -- what is out of date
+
+
+def _publish_new_join_tokens(spec: Spec, state: MembersState) -> Iterator[Change]:
+    """Publish the Swarm's join tokens again where the published ones are void or gone."""
+    keys = swarm_record.Keys.of(spec)
+    record = state.entry(keys.state)
+    worker_entry = state.entry(keys.worker_entry)
+    manager_token = state.entry(keys.manager_token)
+    if not state.join_tokens or not record.value:  # the step `swarm` publishes it all at first
+        return
+    new_worker_token, new_manager_token = state.join_tokens
+    is_current = new_worker_token.reveal() in worker_entry.value
+    is_current &= new_manager_token.reveal() in manager_token.value
+    if not is_current:
+        yield PublishSwarm(
+            key=keys.state,
+            value=record.value,
+            seen_index=record.index,
+            worker_entry=keys.worker_entry,
+            manager_token=keys.manager_token,
+        )
+
+
+def _deregister_replaced(state: MembersState) -> Iterator[Change]:
+    """Take out the registrations of former machines whose names new machines have now."""
+    for member in state.members:
+        if not member.alive or not member.node_id:
+            continue
+        registered_id = state.catalogue.get(member.name)
+        if registered_id and registered_id != member.node_id:
+            yield DeregisterFormer(member.name)
+
+
+def _restore_places(spec: Spec, state: MembersState) -> Iterator[Change]:
+    """Keep each node's labels and availability, and tell nodes that the Swarm has removed them."""
+    if not state.swarm:
+        return
+    machine_ids = {}
+    for member in state.members:
+        if member.alive:
+            machine_ids[member.name] = member.node_id
+    listed_ids = {entry.id for entry in state.swarm}
+    ids_in_use = swarm_nodes.ids_in_use(state.registered)
+    for node, machine_id in machine_ids.items():
+        service = state.registered.get(node)  # one that was removed has none until it has joined
+        own_id = swarm_nodes.registered_id(service) if service else ""
+        answer = saved_labels.answer(spec, state.entries, node, own_id, listed_ids)
+        if answer is not None:
+            yield answer
+        own_entry = state.own_entry(node) if service else None
+        if own_entry is None:
+            continue
+        former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
+        if service and ADOPTED in service.meta:  # what its owner did not give it again is over
+            former = []
+        yield from saved_labels.follow(spec, state.entries, own_entry, machine_id, former)
+
+
+def _remove_old_entries(state: MembersState) -> Iterator[Change]:
+    """Remove old entries of living machines that are in the Swarm under another id now.
+
+    Only entries that are `down`, and that no node calls its own: a leader that was elected a moment
+    ago lists some nodes as `unknown`, and under host names of others (tried with Engine 26.1.5).
+    """
+    ids_in_use = swarm_nodes.ids_in_use(state.registered)
+    for node in state.registered:
+        if node not in state.alive:
+            continue
+        if state.own_entry(node) is None:
+            continue
+        for entry in state.in_swarm(node):
+            if entry.id in ids_in_use or entry.state != swarm_nodes.DOWN:
+                continue
+            if entry.role != "manager":
+                yield RemoveSwarmNode(entry.id, node)
+            elif not why_managers_needed(state, [entry]):
+                yield _demote(entry)
+
+
+def _demote_dead_managers(spec: Spec, state: MembersState) -> Iterator[Change]:
+    """Demote dead managers in whose place others came, without waiting for their grace period.
+
+    Else three servers that are replaced in one day under new names leave a majority of dead ones.
+    Only managers whose absence is noted: one that is just joining has no host name yet.
+    """
+    managers = swarm_nodes.managers(state.swarm)
+    reachable = [manager for manager in managers if manager.is_reachable]
+    if len(reachable) < spec.servers:
+        return
+    absent_nodes = absence.absent_nodes(spec, state)
+    noted_nodes = {node for node, noted in absent_nodes if noted}
+    ids_of_living = set()
+    for node, service in state.registered.items():
+        if node in state.alive:
+            ids_of_living.add(swarm_nodes.registered_id(service))
+    for manager in managers:
+        if manager.state != swarm_nodes.DOWN:
+            continue
+        is_in_use = manager.id in ids_of_living
+        if not is_in_use and manager.name in noted_nodes:
+            yield _demote(manager)
+
+
+# -- workers that became servers
+
+
+def _promote_server(spec: Spec, state: MembersState) -> Iterator[Change]:
+    """Make a new server a manager.
+
+    One at a time, and only while every ready manager is in touch with the others: each promotion
+    enlarges the quorum.
+    """
+    ready_nodes = [node for node in state.swarm if node.state == swarm_nodes.READY]
+    ready_managers = swarm_nodes.managers(ready_nodes)
+    if not all(manager.is_reachable for manager in ready_managers):
+        return
+    ready_workers = [node for node in ready_nodes if node.role == "worker"]
+    for worker in ready_workers:
+        if _is_new_server(spec, state, worker):
+            reason = f"promote {worker.name.lower()}: it is a server now"
+            yield ChangeSwarmNode(worker.id, reason, role="manager")
+            return
+
+
+def _is_new_server(spec: Spec, state: MembersState, entry: SwarmNode) -> bool:
+    """Whether this worker's entry belongs to a server of the cluster that is not about to leave.
+
+    Keys that only servers can write decide, not what any worker's root can register.
+    """
+    name = entry.name.lower()
+    keys = Keys(spec.key_prefix)
+    if name not in state.voters or name not in state.alive:
+        return False
+    if spec.is_secured and keys.server(name) not in state.entries:
+        return False
+    if keys.leaving(name) in state.entries:
+        return False
+    claimed = state.entry(keys.engine(name))
+    return claimed.value == entry.id and state.is_at(name, entry)
+
+
+STEP = Step("members", requires=("services",), observe=observe, diff=diff, is_vital=False)

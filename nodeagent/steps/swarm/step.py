@@ -1,0 +1,125 @@
+"""The step `swarm`: this node is in the cluster's one Swarm.
+
+There are two kinds: the Engine's own (`native.py`), and a classic one, which runs in containers
+(`classic/membership.py`). The first server that gets here records the cluster's kind in Consul, and
+each node records its own on its disk; neither changes by itself. This module makes the two agree,
+and leaves the rest to the module of that kind. A node that has no kind of its own yet follows the
+cluster; one that became the other kind earlier, or cannot be of this one, is blocked.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from nodeagent import paths
+from nodeagent.converge.changes import RemoveContainer, WriteFile
+from nodeagent.converge.cluster_changes import UpdateRecord
+from nodeagent.converge.plan import Plan, Step, block, change, wait
+from nodeagent.machine.model import Entry
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.classic import membership
+from nodeagent.steps.classic.membership import MembershipState
+from nodeagent.steps.swarm import init_join, init_join_state, mode
+from nodeagent.steps.swarm.init_join_state import NativeState
+from nodeagent.steps.swarm.mode import Kind, Mode
+
+
+@dataclass(frozen=True)
+class SwarmState:
+    """What this node has of its Swarm, and which kind the cluster has agreed on."""
+
+    mode: Mode  # this node's kind of Swarm
+    agreed: Entry | None  # the cluster's kind, as Consul has it; None before a server recorded it
+    part: NativeState | MembershipState | None  # None where the Engine cannot be of its node's kind
+    containers: tuple[str, ...] = ()  # left over on a node whose Swarm was classic before
+
+
+def observe(spec: Spec, host: Host) -> SwarmState:
+    engine = host.engine.info()
+    chosen = mode.decide(spec, host, engine)
+    key = mode.agreed_key(spec)
+    agreed = host.consul.get(key).get(key)
+    if chosen.is_classic:
+        classic_part = membership.observe(spec, host)
+        return SwarmState(chosen, agreed, classic_part)
+    containers = _left_over_containers(host, chosen)
+    if chosen.kind == "classic":
+        return SwarmState(chosen, agreed, None, containers)
+    native_part = init_join_state.observe(spec, host, engine)
+    return SwarmState(chosen, agreed, native_part, containers)
+
+
+def _left_over_containers(host: Host, chosen: Mode) -> tuple[str, ...]:
+    if chosen.recorded != "classic":
+        return ()
+    if host.system_engine.info() is None:
+        return ()
+    containers = membership.containers(host)
+    return tuple(containers)
+
+
+def diff(spec: Spec, state: SwarmState) -> Plan:
+    if state.containers:
+        removals = [RemoveContainer(name) for name in state.containers]
+        return change(*removals)
+    kind = state.mode.kind
+    if kind == "classic" and state.mode.cannot:
+        return block(
+            f"this node's Engine runs, and can be in no classic Swarm: {state.mode.cannot}",
+            fix="install a Docker Engine 20.10 that can, or give every node `swarm.mode: native`",
+        )
+    disagreement = _agree(spec, state)
+    if disagreement is not None:
+        return disagreement
+    if state.mode.recorded != kind:
+        return change(WriteFile(paths.SWARM_MODE, f"{kind}\n", 0o600))
+    if isinstance(state.part, NativeState):
+        return init_join.diff(spec, state.part)
+    assert state.part is not None
+    return membership.diff(spec, state.part)
+
+
+def _agree(spec: Spec, state: SwarmState) -> Plan | None:
+    """Return what is to be done until the cluster's kind and this node's are the same."""
+    chosen = state.mode
+    if state.agreed is None:
+        return _record_kind(spec, chosen.kind)
+    agreed = state.agreed.value
+    if agreed == chosen.kind:
+        return None
+    if mode.is_to_follow(spec, chosen, agreed):
+        return change(WriteFile(paths.SWARM_MODE, "native\n", 0o600))
+    return _explain_difference(spec, chosen, agreed)
+
+
+def _record_kind(spec: Spec, kind: Kind) -> Plan | None:
+    """Have a server record the cluster's kind; a node in a native Swarm need not wait for it."""
+    if spec.is_server:
+        key = mode.agreed_key(spec)
+        reason = f"record that the cluster's Swarm is {kind}"
+        return change(UpdateRecord(key, kind, 0, reason))
+    if kind == "classic":
+        return wait("a server to record which Swarm the cluster has")
+    return None
+
+
+def _explain_difference(spec: Spec, chosen: Mode, agreed: str) -> Plan:
+    key = mode.agreed_key(spec)
+    forget_agreed = f"nodeagent consul kv delete {key}"
+    if agreed not in ("classic", "native"):
+        problem = f"Consul's key {key} says neither classic nor native"
+        return block(problem, fix=forget_agreed)
+    problem = f"the cluster's Swarm is {agreed}, and this node's is {chosen.kind}"
+    if chosen.cannot:
+        problem += f": {chosen.cannot}"
+    return block(
+        problem,
+        fix=f"give every node the same swarm.mode in {paths.SPEC}; if that is to be "
+        f"{chosen.kind}: {forget_agreed}",
+    )
+
+
+STEP = Step(
+    "swarm", requires=("engine", "access", "signing", "guard", "ports"), observe=observe, diff=diff
+)

@@ -1,0 +1,65 @@
+"""The files of a picture, by the real find(1) and sha256sum(1) in a directory of the test's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from nodeagent.diagnose.baseline import capture_files
+from nodeagent.diagnose.baseline.snapshots import Items, View, compare
+from nodeagent.machine.adapters.probes import LocalProbes
+
+
+@pytest.fixture
+def apt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(capture_files, "TREES", (str(tmp_path),))
+    (tmp_path / "apt").mkdir()
+    return tmp_path / "apt"
+
+
+def take(apt: Path, earlier: Items | None = None) -> Items:
+    probes = LocalProbes()
+    probes.patience = 30
+    view = View(
+        probes=probes,
+        data_root=str(apt / "none"),
+        running_units=frozenset(),
+        earlier={"file": earlier or {}},
+    )
+    return {
+        path: item for path, item in capture_files.files(view).items() if path.startswith(f"{apt}/")
+    }
+
+
+@pytest.mark.parametrize(
+    ("content", "mode", "is_kept"),
+    [
+        (b"deb http://a/ b c\r\n", 0o644, True),
+        (b"deb http://a/ b c\n", 0o640, False),
+        (b"deb http://me:hunter2@a/ b c\n", 0o644, False),
+        (b"password = hunter22\n", 0o644, False),
+        (b"[Service]\nEnvironment=KEY=hunter2\n", 0o644, False),
+        (b"\xff\xfe", 0o644, False),
+        (b"x" * (capture_files.MOST_TEXT_BYTES + 1), 0o644, False),
+    ],
+    ids=["plain", "private", "url", "named", "environment", "binary", "long"],
+)
+def test_which_text_is_kept(apt: Path, content: bytes, mode: int, is_kept: bool) -> None:
+    file = apt / "a name\nwith all"
+    file.write_bytes(content)
+    file.chmod(mode)
+    assert take(apt)[str(file)].more == (content.decode() if is_kept else "")
+
+
+def test_a_file_that_is_written_again_as_it_was_has_not_changed(apt: Path) -> None:
+    for name in ("same", "other"):
+        (apt / name).write_text("one")
+    (apt / "link").symlink_to("same")
+    before = take(apt)
+    (apt / "link").unlink()
+    (apt / "link").symlink_to("other")
+    (apt / "same").write_text("one")
+    (apt / "other").write_text("two")
+    differences = compare({"file": before}, {"file": take(apt, before)})
+    assert [Path(each.name).name for each in differences] == ["link", "other"]

@@ -1,0 +1,125 @@
+"""Nodes on which something does not work that they are for."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nodeagent.diagnose.baseline import change_report
+from nodeagent.diagnose.baseline.snapshots import Difference, Item
+from tests.unit.diagnose.cases import NOW, Case
+
+WELL_AT = NOW - 3600
+
+
+def failed(name: str, words: str) -> dict[str, Any]:
+    return {"worked": [], "failed": {name: words}}
+
+
+def container(**values: Any) -> dict[str, Any]:
+    """The container `web`, which ran when the node was well, and is meant to."""
+    usual = {
+        **dict.fromkeys(("service", "service_id", "error", "health", "last_words"), ""),
+        **dict.fromkeys(("is_killed", "is_told_to_stop", "is_passing", "is_frozen"), False),
+        "had_policy": False,
+        **{"id": "4f5a", "name": "web", "image": "nginx", "state": "running", "pid": 4711},
+        **{"began_at": NOW - 9999, "ended_at": NOW - 60, "restarts": 0, "exit_code": 0},
+        **{"policy": "always", "ports": [":8080/tcp"], "networks": ["bridge"], "did_run": True},
+        **{"mounts": {"/www": "/srv/www"}, "written": [], "logs": ["local"], "limits": {}},
+    }
+    return {"meant.containers": [usual | values]}
+
+
+def aside(kind: str, name: str, how: str, *, is_new: bool = True) -> dict[str, Any]:
+    return {
+        "meant.aside": [{"kind": kind, "name": name, "how": how, "since": NOW, "is_new": is_new}]
+    }
+
+
+def changed(*differences: Difference, earlier: bool = False, sibling: str = "") -> dict[str, Any]:
+    told = [change_report.told(difference, 0, WELL_AT) for difference in differences]
+    lists = {"since": [], "earlier": told} if earlier else {"since": told, "earlier": []}
+    return {"changes": {"well_at": WELL_AT, "sibling": sibling, **lists}}
+
+
+def new_file(path: str, text: str) -> Difference:
+    return Difference("file", path, None, Item("644 0:0 0a1b", NOW - 60, text))
+
+
+def new_rule(rule: str) -> Difference:
+    return Difference("iptables", f"iptables -t filter -A {rule}", None, Item(more="1"))
+
+
+NO_NAMES = {"try.names": failed("packages.example.net", "Temporary failure in name resolution")}
+OVER_TLS = new_file("/etc/systemd/resolved.conf.d/tls.conf", "[Resolve]\nDNSOverTLS=yes\n")
+CLOSED = {"try.ports": failed("port 8080 of container web", "connect to 10.0.0.1:8080: timeout")}
+PORT_53 = "Error starting userland proxy: listen udp4 0.0.0.0:53: bind: address already in use"
+LOST_POLICY = {"state": "exited", "policy": "no", "ports": [], "had_policy": True}
+NO_NODE = {"service": "db", "count": "0 of 1", "error": "no suitable node (1 node not available)"}
+
+CASES = (
+    Case(
+        "over-tls",
+        "use.names",
+        "packages.example.net does not resolve",
+        NO_NAMES | changed(OVER_TLS),
+    ),
+    Case(
+        "inside",
+        "use.names",
+        "in container web, a.example does not resolve",
+        {"try.names": failed("in container web, a.example", "no address from 169.254.53.53")},
+    ),
+    Case("gone", "use.disks", "/srv is not mounted", {"try.disks": failed("mount /srv", "none")}),
+    Case("full", "use.disks", "/srv: No space", {"try.disks": failed("write to /srv", "No space")}),
+    Case(
+        "no-member",
+        "use.disks",
+        "cannot use /run/docker.sock as user anna",
+        {"try.disks": failed("use /run/docker.sock as user anna", "Permission denied")},
+    ),
+    Case("default", "use.logs", "no new container starts", {"meant.logs": "fluentd: refused"}),
+    Case(
+        "own", "use.logs", "would not start again", {"try.logs": failed("gelf at a:1", "refused")}
+    ),
+    Case("port-53", "use.containers", "already in use", container(state="created", error=PORT_53)),
+    Case("ended", "use.containers", "exit status 2", container(state="exited", exit_code=2)),
+    Case("runc", "use.containers", "cannot run runc", {"try.runtime": failed("runc", "none")}),
+    Case("had-policy", "use.containers", "ended at 20", container(**LOST_POLICY)),
+    Case("frozen", "use.containers", "stopped by a signal", container(is_frozen=True)),
+    Case("unhealthy", "use.containers", "is unhealthy", container(health="unhealthy")),
+    Case(
+        "too-big",
+        "use.containers",
+        "keeps exiting: out of memory",
+        container(state="restarting", restarts=3, is_killed=True),
+    ),
+    Case(
+        "drained",
+        "use.tasks",
+        "db runs 0 of 1",
+        {"meant.tasks": [NO_NODE]} | aside("node", "worker1", "drain", is_new=False),
+    ),
+    Case(
+        "dropped",
+        "use.ports",
+        "8080 of container web does not answer",
+        CLOSED | container() | changed(new_rule("INPUT -p tcp -m tcp --dport 8080 -j DROP")),
+    ),
+    Case(
+        "for-others",
+        "use.ports",
+        "for other machines is closed",
+        {"try.outside": failed("port 80 of service a, for other machines", "timeout")},
+    ),
+    Case(
+        "key", "use.packages", "EXPKEYSIG", {"try.packages": failed("apt-get update", "EXPKEYSIG")}
+    ),
+    Case("updates", "use.packages", "could not look", {"meant.updates": "could not look: 404"}),
+    Case(
+        "drained", "use.aside", "drained in the Swarm since 20", aside("node", "server1", "drain")
+    ),
+    Case("maintenance", "use.aside", "in maintenance since 20", aside("maintenance", "node", "")),
+    Case("scaled", "use.aside", "scaled to 0", aside("service", "db", "3", is_new=False)),
+    Case("stopped", "use.aside", "stopped by hand at 20", container(state="stopped")),
+    Case("paused", "use.aside", "was paused", container(state="paused")),
+)

@@ -1,0 +1,172 @@
+"""Which change explains a finding, and what is said where all that has changed does no harm."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.baseline.snapshots import Difference, Item
+from nodeagent.diagnose.findings import Finding, Verdict
+from tests.unit.diagnose.cases import NOW, Case
+from tests.unit.diagnose.cases.functional import (
+    CLOSED,
+    NO_NAMES,
+    OVER_TLS,
+    aside,
+    changed,
+    container,
+    failed,
+    new_file,
+    new_rule,
+)
+from tests.unit.diagnose.cases.units import failed as failed_unit
+from tests.unit.diagnose.test_diagnose import facts_of
+
+OTHER_PORT = new_rule("INPUT -p tcp -m tcp --dport 999 -j DROP")
+THIS_PORT = new_rule("INPUT -p tcp -m tcp --dport 8080 -j DROP")
+SOURCE = new_file(
+    "/etc/apt/sources.list.d/a.list", "deb http://packages.example.net/debian sid main\n"
+)
+UPGRADE = Difference("package", "vim", Item("9.0"), Item("9.1"))
+READ_ONLY = Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 ro"))
+
+
+def verdict_of(changes: dict[str, Any]) -> Verdict:
+    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
+
+
+def first(changes: dict[str, Any]) -> Finding:
+    result = verdict_of(changes).first
+    assert result is not None
+    assert result.finding is not None
+    return result.finding
+
+
+@pytest.mark.parametrize(
+    ("trouble", "others", "cause", "fix"),
+    [
+        (NO_NAMES, (SOURCE, OTHER_PORT, UPGRADE), OVER_TLS, "tls.conf && systemctl restart"),
+        (
+            CLOSED | container(),
+            (OTHER_PORT, OVER_TLS),
+            THIS_PORT,
+            "-D INPUT -p tcp -m tcp --dport 8",
+        ),
+        (
+            {"try.disks": failed("write to /srv/www as container web", "Read-only file system")},
+            (Difference("mount", "/mnt", None, Item("/dev/c ext4 rw")),),
+            READ_ONLY,
+            "mount -o remount,rw /srv",
+        ),
+        (
+            {"try.disks": failed("write to /srv/www as container web", "Permission denied")},
+            (),
+            Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 rw,noexec")),
+            "mount -o remount,bind,rw,exec /srv",
+        ),
+        (
+            container(state="restarting", restarts=3, mounts={"/conf": "/etc/web"}),
+            (OTHER_PORT, READ_ONLY),
+            new_file("/etc/web/site.conf", "listen\n"),
+            "/etc/web/site.conf",
+        ),
+    ],
+    ids=["of-its-topic", "names-its-port", "above-its-path", "noexec", "in-its-mount"],
+)
+def test_a_later_change_of_the_same_thing_goes_before_earlier_ones(
+    trouble: dict[str, Any], others: tuple[Difference, ...], cause: Difference, fix: str
+) -> None:
+    finding = first(trouble | changed(*others, cause))
+    assert cause.name in finding.evidence[0]
+    assert fix in finding.fix[0]
+    assert finding.confidence == "likely"
+
+
+def test_of_two_alike_the_one_nearest_to_when_it_was_well() -> None:
+    later = new_file("/etc/systemd/resolved.conf.d/try.conf", "[Resolve]\n")
+    assert "tls.conf" in first(NO_NAMES | changed(OVER_TLS, later)).fix[0]
+
+
+def test_what_cannot_have_caused_it_is_neither_named_nor_taken_back() -> None:
+    lets_in = new_rule("INPUT -p tcp -m tcp --dport 8080 -j ACCEPT")
+    finding = first(CLOSED | container() | changed(lets_in, SOURCE, UPGRADE))
+    assert not [line for line in finding.evidence if line.startswith("changed")]
+    assert finding.fix == ("docker logs --tail 20 web",)
+
+
+def test_a_file_that_a_unit_read_only_at_its_next_start() -> None:
+    file = new_file("/etc/containerd/config.toml", 'disabled_plugins = ["cri"]\n')
+    down = failed_unit("containerd.service", "failed to load TOML from /etc/containerd/config.toml")
+    facts = down | changed(OVER_TLS, file, earlier=True)
+    facts["changes"]["since"] = changed(OTHER_PORT)["changes"]["since"]
+    finding = first(facts)
+    assert "--take-back /etc/containerd/config.toml && systemctl restart" in finding.fix[0]
+
+
+def test_a_change_that_only_can_have_ended_a_daemon_is_told_and_not_taken_back() -> None:
+    finding = first(failed_unit("containerd.service", "panic") | changed(OTHER_PORT))
+    assert OTHER_PORT.name in finding.evidence[0]
+    assert "iptables" not in " ".join(finding.fix)
+
+
+def test_all_that_a_finding_names_is_taken_back_and_files_first() -> None:
+    gone = Difference("mount", "/srv", Item("/dev/b ext4 rw"), None)
+    before = Item("644 0:0 0a", more="/dev/a / ext4\n/dev/b /srv ext4\n")
+    fstab = Difference("file", "/etc/fstab", before, Item("644 0:0 0b", more="/dev/a / ext4\n"))
+    fix = first({"try.disks": failed("mount /srv", "none")} | changed(gone, fstab)).fix
+    assert fix[0].endswith("--take-back /etc/fstab")
+    assert fix[1] == "mountpoint -q /srv || mount /srv"
+
+
+def test_a_route_that_was_replaced_is_deleted_before_the_old_one_is_added() -> None:
+    old, new = "default via 10.0.0.1", "default via 10.0.0.9"
+    routes = (Difference("route", old, Item(), None), Difference("route", new, None, Item()))
+    assert first(NO_NAMES | changed(*routes)).fix == (f"ip route del {new}", f"ip route add {old}")
+
+
+def test_one_change_is_one_finding() -> None:
+    disks = {"worked": [], "failed": {"write to /srv/a": "no", "write to /srv/b": "no"}}
+    results = verdict_of({"try.disks": disks} | changed(READ_ONLY)).results
+    assert [each.status for each in results if each.check.id == "use.disks"] == [
+        "fail",
+        "explained",
+    ]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        changed(OVER_TLS, THIS_PORT, SOURCE, UPGRADE, READ_ONLY),
+        container(state="exited", exit_code=1, policy="no", ports=[]),
+        container(state="exited", exit_code=0, policy="on-failure"),
+        container(state="created", error="no such program", policy="no", ports=[]),
+        container(state="stopped", policy="no"),
+        container(state="restarting", restarts=1),
+    ],
+    ids=["changes-alone", "a-job-failed", "a-job-ended", "a-typo", "stopped-for-good", "one-crash"],
+)
+def test_nobody_is_bothered_by(changes: dict[str, Any]) -> None:
+    assert verdict_of(changes).outcome == "ok"
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        container(state="stopped", ended_at=NOW - 2),
+        container(state="exited", ended_at=NOW - 2),
+        CLOSED | container(began_at=NOW - 5),
+        CLOSED | container(health="starting"),
+    ],
+    ids=["docker-restart", "engine-restart", "does-not-listen-yet", "says-that-it-starts"],
+)
+def test_what_is_under_way_is_waited_for(changes: dict[str, Any]) -> None:
+    assert verdict_of(changes).outcome == "converging"
+
+
+def test_what_is_set_aside_on_purpose_is_ok_and_said() -> None:
+    verdict = verdict_of(aside("node", "server2", "drain", is_new=False))
+    text = diagnose.text(verdict, 200, 0.5, is_all=False, paint=diagnose.Paint(is_on=False))
+    assert text.startswith("OK ")
+    assert "node server2 gets no tasks: it is drained in the Swarm since 20" in text

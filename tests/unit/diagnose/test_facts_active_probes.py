@@ -1,0 +1,243 @@
+"""Trials count where they succeeded before; slow ones are waited for if nothing else is wrong."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from typing import Any
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.diagnose import facts
+from nodeagent.diagnose.baseline import capture_workloads
+from nodeagent.diagnose.baseline.snapshot_history import Album
+from nodeagent.diagnose.baseline.snapshots import Item
+from nodeagent.diagnose.facts import (
+    Comparison,
+    Context,
+    Source,
+    active_probes,
+    baseline_diff,
+    collect,
+    workloads,
+)
+from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.fakes import make_spec
+
+HOST = "packages.example.net"
+OF_CONSUL = "consul.service.consul"
+AGAIN = "Temporary failure in name resolution"
+NOW = 1.7e9
+
+
+def machine(*worked: str, **values: Any) -> FakeProbes:
+    album = Album(latest={"mount": {}}, well_at=NOW, worked=worked)
+    sources = f"deb https://me:secret@{HOST}/debian trixie main\n# deb http://example.org/ a b\n"
+    files = {str(paths.PICTURES): album.dump(), "/etc/apt/sources.list": sources}
+    return FakeProbes(files=files, **values)
+
+
+@pytest.mark.parametrize(("worked", "failed"), [((), {}), ((HOST,), {HOST: AGAIN})])
+def test_a_name_is_missed_only_where_it_resolved(
+    worked: tuple[str], failed: dict[str, str]
+) -> None:
+    context = Context(machine(*worked, resolved={HOST: AGAIN}))
+    assert active_probes.NAMES.read(context) == {"worked": [], "failed": failed}
+
+
+def test_for_a_picture_all_is_tried_and_no_such_name_is_an_answer() -> None:
+    context = Context(machine(resolved={HOST: ""}), comparison=Comparison(tries_all=True))
+    any_names = [f"any name below {host}" for host in (HOST, "registry-1.docker.io")]
+    assert active_probes.NAMES.read(context) == {"worked": [HOST, *any_names], "failed": {}}
+
+
+@pytest.mark.parametrize(("answer", "failed"), [("10.0.0.1", [OF_CONSUL]), ("refused", [])])
+def test_the_resolver_is_not_blamed_for_consul(answer: str, failed: list[str]) -> None:
+    context = Context(machine(OF_CONSUL, dns_answers={(OF_CONSUL, "A"): answer}))
+    context.__dict__["spec"] = make_spec()
+    assert list(active_probes.NAMES.read(context)["failed"]) == failed
+
+
+def test_what_its_owner_means_is_not_missed() -> None:
+    comparison = Comparison(is_forgetful=True, tries_all=True)
+    context = Context(machine(HOST, resolved={HOST: AGAIN}), comparison=comparison)
+    assert active_probes.NAMES.read(context)["failed"] == {}
+
+
+def test_a_disk_of_fstab_that_is_gone_and_one_that_takes_nothing() -> None:
+    worked = ("mount /srv", "mount /mnt/old", "write to /var")
+    probes = machine(*worked, unwritable={"/var": "No space left on device", "/tmp": "No"})
+    probes.files["/etc/fstab"] = "/dev/b /srv ext4 defaults 0 2\n#/dev/c /mnt/old ext4 defaults\n"
+    assert active_probes.DISKS.read(Context(probes))["failed"] == {
+        "mount /srv": "nothing is mounted there",
+        "write to /var": "No space left on device",
+    }
+
+
+@pytest.mark.parametrize(
+    ("users", "members", "gid"),
+    [("anna:x:1000:1000::/:\n", "anna", 103), ("anna:x:1000:1000::/:\n", "", 1000), ("", "", None)],
+    ids=["member", "was-one", "is-gone"],
+)
+def test_the_socket_is_tried_as_each_user_who_had_it(
+    users: str, members: str, gid: int | None
+) -> None:
+    name = f"use {paths.ENGINE_SOCKET} as user anna"
+    probes = machine(name)
+    probes.files |= {"/etc/passwd": users, "/etc/group": f"docker:x:103:{members}\n"}
+    place = active_probes._users_of_socket(Context(probes)).get(name)
+    assert (place.gid if place else None) == gid
+
+
+def task(state: str, desired: str, age_s: float, error: str = "") -> dict[str, Any]:
+    at = time.strftime("%Y-%m-%dT%H:%M:%S.5Z", time.gmtime(NOW - age_s))
+    status = {"State": state, "Timestamp": at, "Err": error}
+    return {"DesiredState": desired, "CreatedAt": at, "Status": status}
+
+
+NEXT = task("preparing", "running", 1)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "error"),
+    [
+        ([task("preparing", "running", 300)], ""),
+        ([task("pending", "running", 2, "no suitable node")], "new: no suitable node"),
+        ([task("pending", "running", 30, "no suitable node")], "no suitable node"),
+        ([NEXT, task("failed", "shutdown", 6, "exit (1)")], "new: exit (1)"),
+        ([NEXT, *(task("failed", "shutdown", age, "exit (1)") for age in (66, 999))], ""),
+        ([NEXT, *(task("rejected", "shutdown", age, "no image") for age in (6, 12))], "no image"),
+        ([task("failed", "shutdown", 999, "exit (1)")], "exit (1)"),
+        ([task("complete", "shutdown", 9), task("failed", "shutdown", 999, "exit (1)")], ""),
+    ],
+    ids=["pulls", "new", "waits", "once", "and-long-ago", "again", "given-up", "done-in-the-end"],
+)
+def test_why_a_task_is_missing(tasks: list[dict[str, Any]], error: str) -> None:
+    words, is_new = workloads._why_missing(tasks, 1, NOW)
+    assert f"{'new: ' if is_new else ''}{words}" == error
+
+
+def stored(
+    probes: FakeProbes, name: str, service: str = "", policy: str = "", **state: Any
+) -> None:
+    """Give the Engine the files of a container in its default network, which runs as process 7."""
+    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - state.pop("age_s", 999)))
+    usual = {"Running": True, "Pid": 7, "ExitCode": 0, "Error": "", "OOMKilled": False}
+    file = {
+        **{"ID": name, "Name": f"/{name}", "RestartCount": 0},
+        "State": {**usual, "StartedAt": at, "FinishedAt": at, **state},
+        "Config": {"Image": "box", "Labels": {"com.docker.swarm.service.name": service}},
+        "NetworkSettings": {"Networks": {"bridge": {}}},
+    }
+    settings = {
+        "AutoRemove": False,
+        "RestartPolicy": {"Name": policy},
+        "LogConfig": {"Type": "local"},
+    }
+    place = f"/var/lib/docker/containers/{name}"
+    probes.files[f"{place}/config.v2.json"] = json.dumps(file)
+    probes.files[f"{place}/hostconfig.json"] = json.dumps(settings)
+    probes.files[f"{place}/resolv.conf"] = "nameserver 169.254.53.53\n"
+    probes.files["/proc/7/cmdline"] = "httpd"
+
+
+def test_one_container_of_a_network_looks_up_a_name_and_it_stays_the_same_one() -> None:
+    name = f"in container web, {HOST}"
+    probes = machine(name)
+    for container in ("a-newer-one", "web"):
+        stored(probes, container)
+    assert active_probes.NAMES.read(Context(probes))["failed"] == {
+        name: "no address from 169.254.53.53"
+    }
+    probes.commands["unshare",] = ""
+    assert active_probes.NAMES.read(Context(probes)) == {"worked": [name], "failed": {}}
+
+
+def test_the_runtime_that_is_tried_is_the_default_one() -> None:
+    probes = machine("runc")
+    probes.commands["systemctl",] = "Id=containerd.service\nMainPID=9\n"
+    probes.commands["env", "PATH=/bin", "runc"] = ""
+    probes.files["/proc/9/environ"] = "PATH=/bin"
+    assert active_probes.RUNTIME.read(Context(probes))["worked"] == ["runc"]
+    options = {"default-runtime": "gone", "runtimes": {"gone": {"path": "/bin/gone"}}}
+    probes.files[str(paths.DAEMON_JSON)] = json.dumps(options)
+    assert list(active_probes.RUNTIME.read(Context(probes))["failed"]) == ["runc"]
+
+
+@pytest.mark.parametrize(("first", "pid"), [("docker-init", 8), ("bash", 0)])
+def test_a_program_that_is_stopped_below_an_init(first: str, pid: int) -> None:
+    files = {"/proc/7/comm": first, "/proc/7/task/7/children": "8 9", "/proc/8/stat": "8 (a) T"}
+    assert workloads._frozen_pid(Context(FakeProbes(files=files)), 7) == pid
+
+
+@pytest.mark.parametrize(
+    ("age_s", "noted_on", "lacks"),
+    [
+        (2, "", [("its task has just ended", True)]),
+        (60, "", []),
+        (60, "worker2", []),
+        (2, "server1", [("no suitable node", True)]),
+        (60, "server1", [("no suitable node", False)]),
+    ],
+    ids=["may-be-moved", "was-moved", "left-another-node", "waits", "finds-no-node"],
+)
+def test_what_a_worker_knows_of_a_task_that_has_left_it(
+    age_s: float, noted_on: str, lacks: list[tuple[str, bool]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probes = machine(commands={("journalctl",): ""})
+    stored(probes, "db.1", "db", Running=False, ExitCode=143, age_s=age_s)
+    row = [noted_on, "db", "no suitable node", "node.labels.db==1", NOW - age_s]
+    record = json.dumps([[row], {}])
+    monkeypatch.setattr(workloads, "read_key", lambda *_: record)
+    context = Context(probes)
+    context.__dict__["spec"] = make_spec()
+    assert [(lack["error"], lack["is_new"]) for lack in workloads.LACKS.read(context)] == lacks
+
+
+def test_a_worker_has_the_name_of_a_rejected_service_from_the_managers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its last container here is removed after five tasks that had none."""
+    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - 1))
+    line = f'time="{at}" msg="fatal task error" error="No such image" module=a service.id=x4k1\n'
+    monkeypatch.setattr(workloads, "read_key", lambda *_: json.dumps([[], {"x4k1": "db"}]))
+    context = Context(machine(commands={("journalctl",): line * 2}))
+    context.__dict__["spec"] = make_spec()
+    assert [lack["service"] for lack in workloads.LACKS.read(context)] == ["db"]
+
+
+@pytest.mark.parametrize("is_enough", [True, False])
+def test_a_slow_source_is_waited_for_unless_enough_is_known(
+    is_enough: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(facts, "TOTAL_TIMEOUT_S", 0.01)
+    may_answer = threading.Event()
+
+    def decide(_known: object) -> bool:
+        if not is_enough:
+            may_answer.set()
+        return is_enough
+
+    slow = Source("slow", lambda _: may_answer.wait(), is_slow=True)
+    collected = collect([slow], Context(FakeProbes()), decide)
+    may_answer.set()
+    assert list(collected.unknown) == (["slow"] if is_enough else [])
+
+
+def test_what_was_done_in_the_second_of_a_picture_is_part_of_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A picture's time is in whole seconds, and a file's is not."""
+    path = "/etc/containerd/config.toml"
+    maintenance = {"node": Item("a reason", NOW + 0.4)}
+    picture = {"file": {path: Item("644 0:0 0a", NOW + 0.4)}, "maintenance": maintenance}
+    album = Album(well_at=NOW).with_picture({"file": {}, "maintenance": {}}, NOW - 60)
+    album = album.with_picture(picture, NOW)
+    context = Context(FakeProbes(files={str(paths.PICTURES): album.dump()}))
+    monkeypatch.setattr(baseline_diff, "take", lambda _view: picture)
+    monkeypatch.setattr(capture_workloads, "maintenance", lambda _view: maintenance)
+    earlier = [change["name"] for change in baseline_diff.CHANGES.read(context)["earlier"]]
+    are_new = [aside["is_new"] for aside in workloads.ASIDE.read(context)]
+    assert (earlier, are_new) == ([path], [False])

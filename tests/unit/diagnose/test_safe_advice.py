@@ -1,0 +1,351 @@
+"""No advice of `diagnose` leaves a machine worse than it was, whichever check gives it.
+
+People type the commands as they stand: while the cause is still there, twice, or for another cause
+that looks the same. So every command that `diagnose` prints for any case of cases/ is held to rules
+here, and one that no rule knows needs a reason in HARMLESS.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import nodeagent
+from nodeagent import paths
+from nodeagent.diagnose import diagnose, safe_advice
+from nodeagent.diagnose.checks import engine_common
+from nodeagent.diagnose.findings import Facts, Finding, Verdict
+from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
+from tests.unit.diagnose.cases.host import at, told_mtu
+from tests.unit.diagnose.cases.units import STOPPED, unit
+from tests.unit.diagnose.test_diagnose import ALL, facts_of, judged
+
+# What only looks, or shows what it would do.
+LOOKS = re.compile(
+    r"(cat|cloud-id|date|df|dig|dmesg|du|findmnt|getent|grep|less|ls|ps|sha256sum|sort|ss|tail|top"
+    r"|systemd-cgtop|apt-cache policy|apt-get update|cloud-init (schema|status)"
+    r"|docker( -H \S+)? (inspect|logs|(network|node|service) (inspect|ls|ps)|ps)|hostnamectl$"
+    r"|ip (address|neighbour|route)|openssl x509 -noout|resolvectl dns$"
+    r"|timedatectl( timesync-status)?$"
+    r"|systemctl (cat|list-jobs|status)|\S*consul validate|docker .* consul consul validate"
+    r"|sudo nodeagent diagnose"
+    r"|nodeagent (diagnose|plan|recover|status|validate))( |$)|journalctl (?!--vacuum)|\[ "
+)
+# Each other command, and why it does no harm where its cause is still there, or when typed twice.
+HARMLESS: tuple[tuple[str, str], ...] = (
+    (r"sudoedit |systemctl edit ", "an editor: what was read before stays in use"),
+    (r"nodeagent backup --now$", "stops nothing, and the last one of each day stays"),
+    (r"cp -a --backup=numbered ", "keeps each copy"),
+    (r"mv -nT \S+ \S+\.\d+$", "keeps it, under a name that is taken when typed again"),
+    (r"(on each of them: rm|mv) \S+/node-token.json", "a worker asks for another one"),
+    (r"find -L /proc/\S+ .*-links 0 -inum \d+ -exec truncate ", "only a log that has no name"),
+    (r"rmdir ", "removes nothing that holds anything"),
+    (r"python3 -c import json;", "takes out one option, which is gone the second time"),
+    (r"echo \{\} >|echo nameserver ", "writes into a file that is empty, or adds a line"),
+    (r"sed -i", "changes what it has changed before no more"),
+    (r"ln -sf \S+ /etc/resolv.conf", "replaces a link that leads nowhere"),
+    (r"rm \S+/docker.pid$", "after a look that no Engine has this number"),
+    (r"(chmod|chown) ", "gives to root what is root's"),
+    (r"mount ", "where it fails, nothing has changed"),
+    (r"kill -CONT ", "to a program that runs it means nothing"),
+    (r"kill \d+$", "after a look that the number is still this program's"),
+    (r"systemctl (start|reset-failed|enable|unmask|thaw|daemon-reload)\b", "stops nothing"),
+    (r"systemctl (stop|restart) .*docker\.", "see the test of a running Engine"),
+    (r"systemctl restart containerd", "its containers run on, and the Engine finds it again"),
+    (r"systemctl restart (nodeagent|systemd-)", "it comes back as it was"),
+    (r"systemctl stop nodeagent.service", "started again at the end"),
+    (r"docker service update --force ", "replaces tasks as the owner's own updates do"),
+    (r"systemctl reboot", "a machine that does not come back was lost before"),
+    (r"systemctl (disable|stop) ", "another's program, which is said: see the risk"),
+    (r"docker -H \S+ (restart|start|unpause) ", "containers of nodeagent's own"),
+    (r"docker (start|restart) |xargs -r docker restart", "containers whose Engine was restarted"),
+    (r"IDS=|docker stop \$IDS", "started again at the end"),
+    (r"docker (unpause|service scale --detach) ", "lets run what ran"),
+    (r"nodeagent consul maint -disable", "Consul answers with the node again"),
+    (r"nodeagent changes --since @\d+ --take-back ", "keeps a copy; the second time, nothing"),
+    (r"iptables -t \w+ -D ", "removes the one rule that is named, which is in the evidence"),
+    (r"docker network create ", "adds a network"),
+    (r"docker image prune", "images that nothing names; it asks first"),
+    (r"docker node update --availability active ", "a drained node takes tasks again"),
+    (r"docker swarm (leave|unlock)$", "refused where it would lose a manager"),
+    (r"journalctl --vacuum-size=", "old logs, on a disk that is full"),
+    (r"nodeagent (apply|install|resume)", "does what the agent would do by itself"),
+    (r"(timedatectl set-ntp|hostnamectl set-hostname|systemd-machine-id-setup)", "sets one value"),
+    (r"(sysctl -w|modprobe|update-alternatives --set|update-grub)", "sets one value"),
+    (r"(ip link set \S+ up|networkctl reconfigure \S+)$", "touches a card that has no address"),
+    (r"iptables(-legacy)? -I (IN|OUT)PUT .* -j ACCEPT$", "lets more in, of the cluster's machines"),
+    (r"iptables -I INPUT ! -i lo .* -j DROP$", "closes what is open to everybody, and says so"),
+    (r"(ufw allow|firewall-cmd (--permanent )?--zone=trusted --add-source=)", "lets more in"),
+    (r"(apt-get install|dpkg --configure -a)", "packages that are there already, made whole"),
+)
+# Advice in words, for what no command of this machine does.
+SENTENCE = re.compile(
+    r"have the provider's firewall|on \S+: nodeagent|edit join in|restore \S+ from"
+)
+OPERATORS = {"&&", "||", ";", "|", "{", "}"}
+
+
+@dataclass(frozen=True)
+class Advice:
+    """What one finding has people type."""
+
+    facts: Facts
+    check: str
+    finding: Finding
+
+
+def all_advice() -> Iterator[Advice]:
+    for case in ALL:
+        facts, verdict = judged(case)
+        for result in verdict.results:
+            if result.finding is not None and result.finding.fix:
+                yield Advice(facts, result.check.id, result.finding)
+
+
+@pytest.fixture(scope="module")
+def given() -> list[Advice]:
+    return list(all_advice())
+
+
+def commands_in(line: str) -> list[str]:
+    """Return the simple commands of a line of shell, without quotes and comments."""
+    if SENTENCE.match(line):
+        return []
+    lexer = shlex.shlex(line, posix=True, punctuation_chars=";|&")
+    lexer.whitespace_split = True
+    commands: list[list[str]] = [[]]
+    for word in lexer:
+        if word in OPERATORS:
+            commands.append([])
+        else:
+            commands[-1].append(word)
+    return [" ".join(words) for words in commands if words]
+
+
+def is_known(command: str) -> bool:
+    if LOOKS.match(command):
+        return True
+    return any(re.match(pattern, command) for pattern, _ in HARMLESS)
+
+
+def test_every_command_has_a_reason_why_it_does_no_harm(given: list[Advice]) -> None:
+    unknown = set()
+    for each in given:
+        for line in each.finding.fix:
+            for command in commands_in(line):
+                if not is_known(command):
+                    unknown.add((each.check, command))
+    assert unknown == set(), "mend the advice, or give the reason in HARMLESS"
+
+
+def is_engine_up(facts: Facts) -> bool:
+    engine = facts.maybe("units").get(paths.ENGINE_UNIT, {})
+    return bool(engine.get("ActiveState") == "active")
+
+
+def test_a_running_engine_is_restarted_only_when_the_cause_is_gone(given: list[Advice]) -> None:
+    """What mends the cause and may fail is joined to the restart by `&&`, or comes after a stop.
+
+    An editor may be left without a change. So nothing follows it: eng.cfg.drift asks for the
+    restart once the file is right.
+    """
+    wrong = []
+    for each in given:
+        if not is_engine_up(each.facts):
+            continue
+        mended = ""
+        for line in each.finding.fix:
+            if re.match(r"systemctl restart .*docker\.service", line) and mended:
+                wrong.append((each.check, mended, line))
+            if not LOOKS.match(line) and line != "systemctl daemon-reload":
+                mended = line
+    assert wrong == []
+
+
+def test_what_stops_or_restarts_something_says_so(given: list[Advice]) -> None:
+    for each in given:
+        for line in each.finding.fix:
+            if re.search(r"systemctl (stop|restart|disable --now)|kill \d|-I .*DROP|reboot$", line):
+                assert each.finding.risk != "safe", (each.check, line)
+
+
+def first_fix(changes: dict[str, Any], check: str, role: str = "server") -> str:
+    facts = facts_of(Case("", check, "", changes, role))
+    results = diagnose.diagnose(facts, only=[check]).results
+    found = [each for each in results if each.check.id == check]
+    assert found[0].finding is not None, found
+    return "\n".join(found[0].finding.fix)
+
+
+def test_no_engine_is_restarted_that_would_not_start() -> None:
+    """Its rules were flushed, for which a restart helps, and somebody has edited its options."""
+    flushed = {"engine.firewall": NO_RULES}
+    assert first_fix(flushed, "eng.iptables") == "systemctl restart docker.service"
+    misspelt = {"engine.file": fresh(log_drivr="local")}
+    found = first_fix({**flushed, **misspelt}, "eng.iptables")
+    assert found.startswith("nodeagent diagnose --only 'eng.cfg.*'")
+
+
+def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
+    facts = facts_of(Case("", "", "", {"engine.program": plus(version="26.1.5")}, "classic"))
+    results = diagnose.diagnose(facts, only=["eng.version"]).results
+    assert [each.finding.fix for each in results if each.finding] == [
+        ("apt-cache policy docker.io docker-ce",)
+    ]
+
+
+def test_no_engine_is_restarted_into_an_empty_directory() -> None:
+    moved = {"engine.root": plus(path="/data", entries=0), "engine.file": fresh(data_root="/data")}
+    facts = facts_of(Case("", "", "", moved))
+    for result in diagnose.diagnose(facts, only=["eng.*"]).results:
+        if result.is_open and result.finding is not None:
+            assert "restart" not in " ".join(result.finding.fix), result
+
+
+def test_containers_that_nobody_starts_again_are_started_after_the_engine() -> None:
+    flushed = {"engine.firewall": NO_RULES, "engine.unrestarted": ["db", "job"]}
+    restart = "systemctl restart docker.service"
+    assert first_fix(flushed, "eng.iptables") == f"{restart}\ndocker start db job"
+    # With live-restore they run on.
+    assert first_fix(flushed, "eng.iptables", "classic") == restart
+
+
+def test_an_engine_that_was_stopped_is_not_judged_by_old_complaints() -> None:
+    """Such as that of a restored disk, for which its place in the Swarm would be given up."""
+    old = "panic: tocommit(9) is out of range [lastIndex(3)]. Was the raft log corrupted?"
+    changes = {
+        "units": unit(paths.ENGINE_UNIT, NRestarts="3", **STOPPED),
+        "units.logs": {paths.ENGINE_UNIT: [old]},
+    }
+    assert first_fix(changes, "unit.docker") == "systemctl start docker.service"
+
+
+def test_what_is_set_aside_is_lost_by_no_second_command(tmp_path: Path) -> None:
+    file = tmp_path / "swarm"
+    command = safe_advice.set_aside(Facts({"clock": {"now": 1.7e9}}, {}), file)
+    file.mkdir()
+    (file / "old").touch()
+    subprocess.run(["sh", "-c", command], check=True)
+    file.mkdir()
+    (file / "new").touch()
+    subprocess.run(["sh", "-c", command], check=False)  # some versions of mv call it a failure
+    assert [path.name for path in file.iterdir()] == ["new"]
+    assert [path.name for path in tmp_path.glob("swarm.*/*")] == ["old"]
+
+
+def test_an_owners_options_are_kept_however_often_one_is_taken_out(tmp_path: Path) -> None:
+    file = tmp_path / "daemon.json"
+    file.write_text('{"debug": true, "log-drivr": "local"}')
+    script = "\n".join(engine_common.without_option("log-drivr"))
+    for _ in range(2):
+        here = script.replace(engine_common.FILE, str(file))
+        subprocess.run(["sh", "-ec", here], check=True)
+    assert "log-drivr" not in file.read_text()
+    copies = [path.read_text() for path in tmp_path.glob("daemon.json.saved*")]
+    assert any("log-drivr" in copy for copy in copies)
+
+
+@pytest.mark.parametrize("told", [1400, 1450])
+def test_an_overlay_that_is_told_the_mtu_below_it_is_well(told: int) -> None:
+    """The Engine subtracts what VXLAN takes by itself."""
+    changes = {
+        "net.cards": at("cards", "host0", mtu=1450),
+        "engine.file": at("options", **told_mtu(told)),
+    }
+    facts = facts_of(Case("", "", "", changes))
+    assert diagnose.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
+
+
+# -- the agent's steps, whose advice `status` prints
+
+# What loses something, or stops what runs.
+DRASTIC = re.compile(r"\brm |prune|leave --force|kv delete|disable --now")
+CONDITION = re.compile(r"\bif\b|\bor leave\b|other consul\.runtime")
+REASONS = {
+    "image prune": "images that nothing names; it asks first",
+    "NODE_TOKEN": "a worker asks for another",
+    "ENGINE_RECORD": "it is damaged, and the options themselves stay in daemon.json",
+    "_published_key": "the server's own file has the same",
+    "nodeagent consul kv delete {key}": "the key is garbage, or the words before it say when",
+    "to begin another": "the Swarm of that key has no node any more",
+    "CONSUL_UNIT}": "the Consul of the other consul.runtime, which the spec has given up",
+    "{SYSTEM_DOCKER} rm -f": "the same, as a container: its data is on the disk",
+}
+
+
+def texts(tree: ast.Module) -> Iterator[str]:
+    """Yield each string that the program has, an f-string as it is written; and no docstring."""
+    skipped: set[int] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr):
+            skipped.add(id(node.value))
+        elif isinstance(node, ast.JoinedStr):
+            skipped.update(id(part) for part in ast.walk(node) if part is not node)
+    for node in ast.walk(tree):
+        is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+        if id(node) not in skipped and (is_text or isinstance(node, ast.JoinedStr)):
+            yield ast.unparse(node)
+
+
+def test_drastic_advice_of_a_step_says_when_it_is_right() -> None:
+    steps = Path(nodeagent.__file__).parent / "steps"
+    rash = []
+    for file in sorted(steps.rglob("*.py")):
+        for text in texts(ast.parse(file.read_text("utf-8"))):
+            has_reason = any(words in text for words in REASONS)
+            if DRASTIC.search(text) and not CONDITION.search(text) and not has_reason:
+                rash.append((file.name, text))
+    assert rash == []
+
+
+COMMAND = "$(reboot)"  # what somebody could have in a name, a path or a unit of his
+
+
+def replaced(value: Any, word: str) -> Any:
+    """The same facts, with a command after each text that is this word."""
+    if isinstance(value, dict):
+        return {key: replaced(each, word) for key, each in value.items()}
+    if isinstance(value, list):
+        return [replaced(each, word) for each in value]
+    return f"{word}{COMMAND}" if value == word else value
+
+
+def words_in(value: Any) -> Iterator[str]:
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list):
+        for each in value:
+            yield from words_in(each)
+    elif isinstance(value, str):
+        yield value
+
+
+def test_what_others_have_named_is_no_command_in_any_advice() -> None:
+    """Facts may be of another machine (`diagnose --facts`), and people paste what they read."""
+    tried = 0
+    for case in ALL:
+        facts, verdict = judged(case)
+        dump = facts.dump()
+        commands = " ".join(commands_of(verdict))
+        for word in set(words_in(dump)) & set(re.split(r"[\s'\"=,;:]+", commands)) - {""}:
+            try:
+                found = commands_of(diagnose.diagnose(Facts.load(replaced(dump, word))))
+            except ValueError:  # what should be a number is none
+                continue
+            for command in found:
+                tried += COMMAND in command
+                assert COMMAND not in re.sub("'[^']*'", "", command), command
+    assert tried > 10, "no name comes into any command: the test sees nothing"
+
+
+def commands_of(verdict: Verdict) -> list[str]:
+    return [fix for result in verdict.results if result.finding for fix in result.finding.fix]

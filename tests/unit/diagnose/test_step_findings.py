@@ -1,0 +1,127 @@
+"""Checks that show what a step says, and what the real steps say of machines in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.agent.step_order import STEPS
+from nodeagent.converge.changes import RemoveContainer
+from nodeagent.converge.cycle import run_cycle
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.findings import Check, Facts
+from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.step_findings import step_findings
+from tests.unit.clusters.classic import ready_classic_cluster
+from tests.unit.clusters.native import ready_cluster
+from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster
+from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.units import with_
+from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.fakes import Machine
+
+CHECK = Check("a.file", "consul", "", lambda facts: step_findings(facts, "consul", r"a\.json"))
+RESTART = f"systemctl restart {paths.AGENT_UNIT}"
+
+
+@pytest.mark.parametrize(
+    ("state", "sentence", "agent", "status", "fix"),
+    [
+        ("done", "a.json is right", "active", "ok", ()),
+        ("blocked", "a.json is wrong", "active", "fail", ("edit it",)),
+        ("blocked", "b.json is wrong", "active", "ok", ()),
+        ("due", "write a.json", "active", "converging", (RESTART,)),
+        ("due", "write a.json", "paused", "warn", ("nodeagent resume",)),
+        ("due", "write a.json", "inactive", "warn", (RESTART,)),
+        ("waiting", "a.json to come", "active", "ok", ()),
+        ("held", "after secrets", "active", "info", ()),
+    ],
+)
+def test_a_steps_word_is_the_finding(
+    state: str, sentence: str, agent: str, status: str, fix: tuple[str, ...]
+) -> None:
+    sources = {
+        "steps": [{"name": "consul", "state": state, "sentence": sentence, "fix": "edit it"}],
+        "units": {paths.AGENT_UNIT: {"ActiveState": "active" if agent == "paused" else agent}},
+        "agent": {"is_paused": agent == "paused"},
+    }
+    [result] = judge([CHECK], Facts(sources, {})).results
+    assert result.status == status
+    if result.finding is not None:
+        assert sentence in result.finding.cause
+        assert result.finding.fix == fix
+
+
+def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:
+    """Return check and words for a paused node whose other facts are a healthy one's."""
+    cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="a look")
+    changes = {"steps": list(map(asdict, cycle.results)), "agent": with_(is_paused=True)}
+    first = diagnose.diagnose(facts_of(Case("", "", "", changes, role))).first
+    assert first is not None
+    assert first.finding is not None
+    return first.check.id, " ".join((first.finding.cause, *first.finding.evidence))
+
+
+DAMAGES: dict[str, Callable[[Machine, Path], None]] = {
+    "gone": lambda machine, file: machine.files.remove(file),
+    "emptied": lambda machine, file: machine.files.write(file, "", 0o600),
+    "another": lambda machine, file: machine.files.write(file, '{"other": 1}', 0o600),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", ["server11", "worker21"])
+@pytest.mark.parametrize(
+    ("file", "check"),
+    [
+        (paths.CONSUL_CONFIG, "consul.config"),
+        (paths.CONSUL_KEYS, "consul.config"),
+        (paths.CONSUL_TOKENS, "consul.acl"),
+        (paths.CONSUL_AUTHORITIES, "consul.tls"),
+        (paths.CONSUL_CERTIFICATE, "consul.tls"),
+    ],
+    ids=lambda value: Path(value).name,
+)
+def test_a_damaged_file_of_consuls_is_named(file: Path, check: str, name: str, damage: str) -> None:
+    machine = ready_cluster().machines[name]
+    DAMAGES[damage](machine, file)
+    found, words = first_finding(machine)
+    assert found == check
+    assert file.name in words
+
+
+def test_a_keyring_with_other_keys_is_named() -> None:
+    machine = ready_cluster().machines["server11"]
+    machine.files.write(paths.CONSUL_KEYRING, '["other"]', 0o600)
+    found, words = first_finding(machine)
+    assert found == "consul.gossip"
+    assert paths.CONSUL_KEYRING.name in words
+
+
+def test_a_service_that_consul_lacks_is_named() -> None:
+    machine = ready_cluster().machines["worker21"]
+    machine.host.consul.deregister("nodeagent:docker-engine")
+    found, words = first_finding(machine)
+    assert found == "consul.services"
+    assert "docker-engine" in words
+
+
+def test_workers_that_consul_has_forgotten_are_named() -> None:
+    world = small_cluster(1)
+    lose_consuls_data(world)
+    found, words = first_finding(world.machines["server11"])
+    assert found == "consul.acl"
+    assert "worker21" in words
+
+
+@pytest.mark.parametrize("name", ["swarm-join", "swarm-manager"])
+def test_a_classic_swarms_container_that_is_gone_is_named(name: str) -> None:
+    machine = ready_classic_cluster().machines["server11"]
+    RemoveContainer(name).apply(machine.host)
+    found, words = first_finding(machine, "classic")
+    assert found == "swarm.containers"
+    assert name in words

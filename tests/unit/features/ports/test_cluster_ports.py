@@ -1,0 +1,135 @@
+"""Whom closed ports let in. The lab tries the rules on a real kernel."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.errors import HostError, SpecError
+from nodeagent.features.ports import cluster_ports
+from nodeagent.features.ports import step as ports
+from nodeagent.features.ports.knocking import PortKnocks
+from nodeagent.machine.adapters.port_knock import payload
+from nodeagent.machine.model import Entry, Unit
+from nodeagent.operations.provision import cloud_config
+from nodeagent.spec import secrets, spec
+from nodeagent.spec.spec import Agent, Ports, Restore, Role
+from nodeagent.steps.records import backup_records
+from nodeagent.steps.records.backup_records import FormerNode, Restored
+from nodeagent.steps.records.kv_keys import Keys
+from tests.lab.host import Waiting, wait_until
+from tests.unit.clusters.native import converge, ready_cluster
+from tests.unit.fakes import PKI, Machine, World, make_spec
+
+CLOSED = Ports(cluster="closed")
+ALL = {"10.10.0.11", "10.10.0.12", "10.10.0.13", "10.10.0.21"}
+
+
+def closing(machine: Machine) -> Machine:
+    machine.spec = replace(machine.spec, ports=CLOSED)
+    machine.systemd.units[paths.PORTS_UNIT] = Unit("loaded", "inactive", "", "disabled")
+    machine.files.write(ports.NFT, "", 0o755)
+    return machine
+
+
+def stop_consul(machine: Machine) -> None:
+    machine.files.write(paths.CONSUL_MAY_END, "", 0o644)
+    machine.end_consul()
+    assert not machine.consul_is_up
+
+
+def knocked_at(machine: Machine) -> set[str]:
+    knocks = PortKnocks(machine.host)
+    knocks.follow(machine.spec)
+    try:
+        return wait_until(lambda: set(machine.network.knocked_at) or Waiting("none"), 10, "a knock")
+    finally:
+        knocks.follow(replace(machine.spec, ports=Ports()))
+
+
+def test_an_upgrade_closes_nothing() -> None:
+    worker = ready_cluster().machines["worker21"]
+    assert ports.observe(worker.spec, worker.host) is None
+
+
+def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is() -> None:
+    world = ready_cluster()
+    worker = closing(world.machines["worker21"])
+    stop_consul(world.machines["server13"])
+    converge(world, worker)
+    assert cluster_ports.recorded_members(worker.host) == ALL
+    assert "chain published" not in (worker.files.read(ports.RULES) or "")
+    assert worker.files.is_private(ports.RULES)
+    stop_consul(worker)
+    assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
+    assert knocked_at(worker) == ALL
+
+
+def test_a_node_that_runs_closes_nothing_before_it_knows_the_others() -> None:
+    worker = closing(ready_cluster().machines["worker21"])
+    stop_consul(worker)
+    with pytest.raises(HostError, match="Consul has no leader"):
+        ports.observe(worker.spec, worker.host)
+
+
+def test_a_new_node_begins_with_the_servers_and_forgets_one_that_is_no_member() -> None:
+    world = ready_cluster()
+    new = closing(world.machine(make_spec("worker", join="[10.10.0.11, 10.10.0.99]"), "10.10.0.22"))
+    members = cluster_ports.observe(new.spec, new.host).members
+    assert members == {"10.10.0.11", "10.10.0.22", "10.10.0.99"}
+    converge(world, *world.machines.values())
+    assert cluster_ports.recorded_members(new.host) == {*ALL, "10.10.0.22"}
+
+
+def test_servers_are_knocked_at_by_their_names() -> None:
+    new = closing(World().machine(make_spec("worker", join="[servers.example.com]"), "10.10.0.22"))
+    new.resolver.names["servers.example.com"] = ("10.10.0.11",)
+    assert knocked_at(new) == {"10.10.0.11"}
+
+
+def test_a_restored_server_knocks_at_the_workers_that_it_looks_for(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    server = closing(ready_cluster().machines["server11"])
+    server.spec = replace(server.spec, restore=Restore(sha256="a" * 64))
+    former = FormerNode(name="worker9", address="10.10.0.29", is_server=False, machine="id")
+    record = backup_records.dump(
+        Restored("a" * 64, 0, 0, "server11", "10.10.0.11", False, (former,))
+    )
+    entries = {Keys(server.spec.key_prefix).restored: Entry(record, 1)}
+    monkeypatch.setattr(server.consul, "get", lambda _key: entries)
+    assert "10.10.0.29" in knocked_at(server)
+
+
+def test_a_knock_is_good_for_one_node_and_one_key() -> None:
+    """The value must stay, or nodes of two releases would not let each other in."""
+    assert payload("key", "192.0.2.1").hex() == "37c07954b7665512d8e73caabe4dff1b"
+    assert len({payload(key, at) for key in "ab" for at in ("192.0.2.1", "192.0.2.2")}) == 4
+
+
+@pytest.mark.parametrize("role", ["server", "worker"])
+def test_user_data_knocks_with_the_gossip_key_which_only_root_reads(role: Role) -> None:
+    keys = secrets.new(PKI, 0)
+    cluster = replace(make_spec(), ports=CLOSED, agent=Agent(sha256="a" * 64))
+    text = cloud_config.secrets_text(cluster, role, keys, PKI, 0)
+    script = cloud_config.staged_files(cluster, role, text)[-1]
+    assert f"\n{secrets.keys(keys, PKI).gossip[0].reveal()}\n" in script.text
+    assert script.mode == 0o700
+    assert "port_knock" not in cloud_config.render(replace(cluster, ports=Ports()), role, text)
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ({"security": "off"}, "needs security"),
+        ({"join": ["provider=aws tag_key=a"]}, "add a server's address or DNS name"),
+        ({"ports": {"cluster": "close"}}, "did you mean closed"),
+    ],
+)
+def test_each_mistake_has_its_sentence(keys: dict[str, object], words: str) -> None:
+    usual = {"cluster": "demo", "servers": 1, "address": "eth0", "ports": {"cluster": "closed"}}
+    with pytest.raises(SpecError, match=words):
+        spec.parse(json.dumps(usual | keys), "cluster.yaml", spec.Cluster)

@@ -1,0 +1,57 @@
+"""Which networks outside the cluster a node answers."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodeagent.errors import HostError
+from nodeagent.features.services.external_dns import Edge
+from tests.unit.clusters.native import ready_cluster
+from tests.unit.fakes import make_spec
+
+CLIENTS = make_spec("worker", dns="{clients: 192.0.2.0/24}")
+
+
+class FakeRelay:
+    """Fulfils `Relay`."""
+
+    def __init__(self) -> None:
+        self.listens: list[tuple[str, tuple[str, ...], str]] = []
+        self.errors: list[str] = []
+
+    def listen(self, address: str, networks: tuple[str, ...], domain: str) -> None:
+        if self.errors:
+            raise HostError("listen on", address, self.errors.pop(0))
+        self.listens.append((address, networks, domain))
+
+
+def test_only_a_node_that_was_told_to_answers() -> None:
+    files = ready_cluster().machines["worker21"].files
+    relay = FakeRelay()
+    made: list[FakeRelay] = []
+
+    def make_relay() -> FakeRelay:
+        made.append(relay)
+        return relay
+
+    edge = Edge(files, make_relay)
+    edge.follow(make_spec("worker"))
+    assert made == [], "it takes no memory where nobody asks"
+    edge.follow(CLIENTS)
+    edge.follow(make_spec("worker"))
+    assert made == [relay]
+    assert relay.listens == [
+        ("10.10.0.21", ("192.0.2.0/24",), "consul"),
+        ("", (), "consul"),
+    ]
+
+
+def test_a_port_that_is_taken_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+    relay = FakeRelay()
+    relay.errors = ["Address already in use", "Address already in use"]
+    edge = Edge(ready_cluster().machines["worker21"].files, lambda: relay)
+    for _ in range(3):
+        edge.follow(CLIENTS)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert "Address already in use" in caplog.text
+    assert len(relay.listens) == 1

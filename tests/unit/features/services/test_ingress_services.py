@@ -1,0 +1,274 @@
+"""What the Swarm publishes on every node, from a manager to the other nodes' Consul."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.errors import HostError
+from nodeagent.features.services import drained_nodes, unschedulable_tasks
+from nodeagent.features.services.ingress_services import Publisher, dump, parse
+from nodeagent.features.services.registrar import GRACE_S
+from nodeagent.machine.model import EVERYWHERE_ID_PREFIX, JsonObject, Op
+from nodeagent.machine.published_containers import Published, RunningContainer, read_service
+from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.update_records import Turn
+from tests.unit.clusters.native import ready_cluster
+from tests.unit.fakes import Machine, World
+from tests.unit.features.services.test_registrar import FakeContainers, make
+from tests.unit.simulation.orchestrator import Task
+
+ID = f"{EVERYWHERE_ID_PREFIX}shop_web:80"
+
+#: An entry of `GET /services` of Docker 26.1, without what nobody reads.
+ENTRY: JsonObject = {
+    "ID": "x4k1",
+    "Spec": {
+        "Name": "shop_web",
+        "Labels": {"SERVICE_TEAM": "shop", "com.docker.stack.namespace": "shop"},
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": "nginx:1.27@sha256:4f5a",
+                "Env": ["SERVICE_TAGS=blue", "SERVICE_PASSWORD=secret"],
+            }
+        },
+    },
+    "Endpoint": {
+        "Ports": [
+            {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
+            {"Protocol": "tcp", "TargetPort": 81, "PublishedPort": 8081, "PublishMode": "host"},
+        ]
+    },
+}
+
+
+def web() -> RunningContainer:
+    service = read_service(ENTRY)
+    assert service is not None
+    return service
+
+
+@pytest.fixture
+def world() -> World:
+    """A cluster whose Swarm publishes a service on every node."""
+    world = ready_cluster(workers=2)
+    [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
+    swarm.published = (web(),)
+    return world
+
+
+def publisher(machine: Machine) -> Publisher:
+    made = Publisher(machine.host, FakeContainers())
+    made.follow(machine.spec)
+    return made
+
+
+def published(world: World) -> str:
+    entry = world.kv.get(Keys("nodeagent/demo/").published)
+    return entry.value if entry else ""
+
+
+def places(machine: Machine) -> dict[str, str]:
+    return {
+        id_: f"{definition['Address']}:{definition['Port']}"
+        for id_, definition in machine.consul.containers.items()
+    }
+
+
+def test_only_ports_that_every_node_passes_on_count() -> None:
+    assert web().ports == (Published(80, "tcp", "", 8080),)
+    only_host = {**ENTRY, "Endpoint": {"Ports": ENTRY["Endpoint"]["Ports"][1:]}}
+    assert read_service(only_host) is None
+    assert read_service({**ENTRY, "Endpoint": {}}) is None
+
+
+def test_the_record_is_read_as_it_was_written_and_has_no_secrets() -> None:
+    text = dump([web()])
+    assert "secret" not in text
+    [service] = parse(text)
+    assert service == replace(
+        web(),
+        id="",
+        variables=(("SERVICE_TAGS", "blue"),),
+        labels=(("SERVICE_TEAM", "shop"),),
+    )
+    for wrong in ("x", "[1]", "{}x", '[{"name": 1}]'):
+        with pytest.raises(HostError, match="Swarm's services"):
+            parse(wrong)
+
+
+def test_each_node_that_answers_is_there_once(world: World) -> None:
+    publisher(world.machines["server12"]).settle()
+    for name in ("server11", "worker21", "worker22"):
+        machine = world.machines[name]
+        if name != "worker22":  # to which the Swarm does not pass it on
+            machine.network.open_places.add(f"{machine.address}:8080")
+        registrar = make(machine)
+        registrar.take(())
+        for _ in range(2):
+            registrar.settle()
+            machine.clock.t += GRACE_S
+    assert places(world.machines["server11"]) == {ID: "10.10.0.11:8080"}
+    assert places(world.machines["worker21"]) == {ID: "10.10.0.21:8080"}
+    assert places(world.machines["worker22"]) == {}
+    [definition] = world.machines["worker21"].consul.containers.values()
+    assert (definition["Name"], definition["Tags"]) == ("shop-web", ["blue"])
+    assert definition["Meta"]["team"] == "shop"
+
+
+def test_a_service_that_is_gone_goes(world: World) -> None:
+    worker = world.machines["worker21"]
+    worker.network.open_places.add(f"{worker.address}:8080")
+    manager = publisher(world.machines["server11"])
+    manager.settle()
+    registrar = make(worker)
+    registrar.take(())
+    registrar.settle()
+    assert places(worker)
+    for swarm in world.swarms.values():
+        swarm.published = ()
+    manager.settle()
+    registrar.look_again()
+    registrar.settle()
+    assert places(worker) == {}
+
+
+def test_nothing_is_written_without_need(world: World) -> None:
+    for name in ("server11", "server12"):
+        publisher(world.machines[name]).settle()
+    index = world.kv[Keys("nodeagent/demo/").published].index
+    publisher(world.machines["server13"]).settle()
+    assert world.kv[Keys("nodeagent/demo/").published].index == index
+    assert json.loads(published(world))[0]["name"] == "shop_web"
+
+
+def test_a_cluster_without_any_gets_no_record() -> None:
+    world = ready_cluster()
+    publisher(world.machines["server11"]).settle()
+    assert published(world) == ""
+
+
+def test_workers_and_nodes_with_services_off_write_nothing(world: World) -> None:
+    worker = world.machines["worker21"]
+    publisher(worker).settle()
+    server = world.machines["server11"]
+    off = Publisher(server.host, FakeContainers())
+    off.settle()
+    off.follow(replace(server.spec, services="off"))
+    off.settle()
+    assert published(world) == ""
+
+
+def test_an_older_view_of_the_swarm_does_not_win(world: World) -> None:
+    """Another manager writes while this one waits for its Engine."""
+    slow = world.machines["server11"]
+    fast = publisher(world.machines["server12"])
+    ask = slow.engine.swarm_published
+
+    def ask_slowly() -> tuple[RunningContainer, ...]:
+        seen = ask()
+        for swarm in world.swarms.values():
+            swarm.published = (replace(web(), name="newer"),)
+        fast.settle()
+        return seen
+
+    slow.engine.swarm_published = ask_slowly  # type: ignore[method-assign]
+    publisher(slow).settle()
+    assert json.loads(published(world))[0]["name"] == "newer"
+
+
+KEYS = Keys("nodeagent/demo/")
+
+
+def drain(world: World, availability: str = "drain") -> tuple[Machine, str]:
+    """Do so to a worker; return a manager, and that worker's name."""
+    server = next(machine for machine in world.machines.values() if machine.spec.is_server)
+    worker = next(node for node in server.host.engine.swarm_nodes() if node.role == "worker")
+    server.host.engine.swarm_change(worker.id, availability=availability)
+    return server, worker.name
+
+
+def noted(server: Machine) -> drained_nodes.Record:
+    drained_nodes.settle(server.host, KEYS)
+    entry = server.host.consul.get(KEYS.set_aside).get(KEYS.set_aside)
+    return drained_nodes.parse(entry.value if entry else "")
+
+
+def test_who_is_drained_is_noted_with_the_time_at_which_it_was_first_seen(world: World) -> None:
+    server, name = drain(world)
+    record = {name: ("drain", server.host.clock.now())}
+    assert noted(server) == record
+    server.host.clock.wait(5)
+    assert noted(server) == record
+    drain(world, "active")
+    assert noted(server) == {}
+
+
+@pytest.mark.parametrize("reason", ["updated", "leaves"])
+def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None:
+    server, name = drain(world)
+    turn = Turn(node=name, phase="drain", availability="active").dump()
+    notes = {"updated": Op("set", KEYS.update_turn, turn), "leaves": Op("set", KEYS.leaving(name))}
+    server.host.consul.transact(notes[reason])
+    assert noted(server) == {}
+
+
+@pytest.mark.parametrize(
+    ("availability", "state", "next_state", "error"),
+    [
+        ("active", "shutdown", "pending", "no suitable node"),
+        ("active", "failed", "", "exit (1)"),
+        ("active", "failed", "preparing", ""),
+        ("active", "complete", "", ""),
+        ("drain", "shutdown", "pending", ""),
+    ],
+    ids=["finds-no-node", "given-up", "on-its-way", "done", "drained"],
+)
+def test_a_service_that_a_node_has_lost_is_noted_until_it_runs(
+    world: World, availability: str, state: str, next_state: str, error: str
+) -> None:
+    server, name = drain(world, availability)
+    [node] = [node for node in server.host.engine.swarm_nodes() if node.name == name]
+    orchestrator = next(iter(world.swarms.values())).orchestrator
+    orchestrator.create("db", [node.id])
+    [running] = orchestrator.tasks
+    orchestrator.tasks[:] = [replace(running, state=state, is_wanted=False, error="exit (1)")]
+    if next_state:
+        orchestrator.tasks.append(Task("db", 1, "", next_state, True, "no suitable node", "1"))
+
+    def rows() -> list[unschedulable_tasks.Row]:
+        publisher(server).look()
+        entry = server.host.consul.get(KEYS.stranded).get(KEYS.stranded)
+        return unschedulable_tasks.parse(entry.value if entry else "").rows
+
+    expected = [(name, "db", error, "", server.host.clock.now())] if error else []
+    assert rows() == expected
+    server.host.clock.wait(5)
+    assert rows() == expected
+    orchestrator.tasks[:] = [running]
+    assert rows() == []
+
+
+def test_an_engine_that_is_stopped_is_not_asked(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its socket would start it."""
+    server, _ = drain(world)
+    asked: list[str] = []
+
+    def ask(call: str) -> tuple[()]:
+        asked.append(call)
+        return ()
+
+    for call in ("swarm_published", "swarm_nodes"):
+        monkeypatch.setattr(server.host.engine, call, partial(ask, call))
+    made = publisher(server)
+    assert [made.look(), made.look()] == [True, False], "the nodes are not asked again at once"
+    assert asked == ["swarm_published", "swarm_nodes", "swarm_published"]
+    server.host.systemd.stop(paths.ENGINE_UNIT)
+    made.look()
+    assert len(asked) == 3

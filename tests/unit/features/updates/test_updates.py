@@ -1,0 +1,723 @@
+"""Nodes are updated one at a time, in the window, and whatever is killed meanwhile."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from nodeagent import __version__, cli, paths
+from nodeagent.commands import update as update_verb
+from nodeagent.converge.changes import RemoveFile
+from nodeagent.converge.cluster_changes import UpdateRecord
+from nodeagent.converge.cycle import Cycle
+from nodeagent.errors import Exit
+from nodeagent.features.updates import maintenance_window, rolling_update
+from nodeagent.features.updates import step as updates
+from nodeagent.features.updates.rolling_update import LATE_S
+from nodeagent.features.updates.step import GUARDS, STEP, UpdatesState
+from nodeagent.machine.model import Entry, Unit
+from nodeagent.machine.package_manager import Upgrade
+from nodeagent.operations import update_list
+from nodeagent.steps.records.update_records import Report, Turn, Work
+from tests.unit.agent.test_status import assert_fits
+from tests.unit.branches import Killed, killer
+from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
+from tests.unit.expect import assert_golden
+from tests.unit.fakes import Machine, World, made_once, make_spec
+
+ENGINE = Upgrade("docker.io", "28.1.5", "28.5.2", is_security=False)
+BUS = Upgrade("dbus", "1.16.1", "1.16.2", is_security=True)
+KERNEL = Upgrade("linux-image-amd64", "6.12.1", "6.12.9", is_security=True)
+EDITOR = Upgrade("vim", "9.0", "9.1", is_security=False)
+#: The simulated clocks show a Tuesday, 22:30 UTC.
+OPEN, CLOSED = "22:00-23:00", "23:00-23:30"
+ORDER = ["worker21", "worker22", "server12", "server13", "server11"]  # server11 leads the Swarm
+MOST_ROUNDS = 60
+
+
+@pytest.mark.parametrize(
+    ("text", "at", "is_open"),
+    [
+        pytest.param("02:00-05:00", "Mon 02:00", True, id="its-first-minute"),
+        pytest.param("02:00-05:00", "Mon 04:59", True, id="its-last-minute"),
+        pytest.param("02:00-05:00", "Mon 05:00", False, id="after-it"),
+        pytest.param("Sat,Sun 02:00-05:00", "Sun 03:00", True, id="a-day-of-two"),
+        pytest.param("Sat,Sun 02:00-05:00", "Mon 03:00", False, id="another-day"),
+        pytest.param("Fri-Mon 02:00-05:00", "Sun 03:00", True, id="days-across-the-weekend"),
+        pytest.param("Fri-Mon 02:00-05:00", "Tue 03:00", False, id="after-these-days"),
+        pytest.param("Sat 22:00-02:00", "Sun 01:00", True, id="after-midnight"),
+        pytest.param("Sat 22:00-02:00", "Sat 01:00", False, id="the-night-before"),
+        pytest.param("00:00-00:00", "Wed 13:00", True, id="always"),
+        pytest.param("never", "Wed 13:00", False, id="never"),
+    ],
+)
+def test_a_window(text: str, at: str, *, is_open: bool) -> None:
+    day, _, time = at.partition(" ")
+    days_since_thursday = ("Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed").index(day)  # 1970
+    hours, _, minutes = time.partition(":")
+    now = days_since_thursday * 86400 + int(hours) * 3600 + int(minutes) * 60
+    assert maintenance_window.is_open(text, now) == is_open
+
+
+@made_once
+def updated_cluster(hours: str = OPEN, packages: str = "[engine, security]") -> World:
+    """Five ready nodes that are to be updated in these hours, and have nothing due."""
+    world = cluster(workers=2)
+    for machine in world.machines.values():
+        updates = f"{{window: {hours}, packages: {packages}}}" if hours else "{}"
+        machine.spec = make_spec(machine.spec.role, updates=updates)
+        machine.files.texts[paths.BOOT_ID] = "boot-1\n"
+    converge(world)
+    return world
+
+
+def make_due(world: World, *upgrades: Upgrade) -> None:
+    """Have these upgrades on every machine, found and told to the servers before the window."""
+    for machine in world.machines.values():
+        machine.clock.t -= 3600
+        machine.updater.available = list(upgrades)
+        machine.systemd.begin(paths.UPDATE_UNIT)
+    for machine in world.machines.values():
+        cycle(machine)
+    open_window(world, after_s=1800)
+
+
+def open_window(world: World, after_s: float) -> None:
+    """Let all nodes notice that the window opens, after so many seconds, and half an hour pass."""
+    for machine in world.machines.values():
+        machine.clock.t += after_s + 30
+        cycle(machine)
+    for machine in world.machines.values():
+        machine.clock.t += 1770
+
+
+def reboot_if_asked(machine: Machine) -> None:
+    if machine.files.exists(paths.REBOOT_ASKED):
+        boot = machine.files.texts[paths.BOOT_ID]
+        machine.lose_power()
+        machine.files.texts[paths.BOOT_ID] = f"{boot.strip()}+\n"
+        machine.boot()
+
+
+def run_agent(machine: Machine) -> None:
+    cycle(machine)
+
+
+def drained(world: World) -> set[str]:
+    [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
+    return swarm.drained
+
+
+def rounds(world: World, most: int = MOST_ROUNDS) -> Iterator[Cycle]:
+    """Run rounds of all nodes, and yield each; never is more than one node away."""
+    for result in rounds_until_idle(world, most):
+        yield result
+        for machine in world.machines.values():
+            reboot_if_asked(machine)
+        assert len(drained(world)) <= 1
+
+
+def ask(machine: Machine) -> None:
+    """Do what `nodeagent update --now` does."""
+    machine.clock.t += 1  # since it was typed last
+    machine.files.write(paths.UPDATE_ASKED, str(machine.clock.now()), 0o600)
+
+
+def turn(world: World) -> Turn:
+    entry = world.kv.get("nodeagent/demo/worker/updates")
+    return Turn.parse(entry.value if entry else "")
+
+
+def run_until_updated(world: World) -> list[str]:
+    """Run rounds until nobody has anything due; return the nodes in the order of their turns."""
+    first = turn(world).number + 1
+    for _ in rounds(world):
+        if is_updated(world):
+            works = {name: work_of(machine) for name, machine in world.machines.items()}
+            turned = [name for name, work in works.items() if work.turn >= first]
+            return sorted(turned, key=lambda name: works[name].turn)
+    raise AssertionError(turn(world))
+
+
+def is_updated(world: World) -> bool:
+    is_due = any(machine.updater.available for machine in world.machines.values())
+    return not is_due and not turn(world).node
+
+
+def work_of(machine: Machine) -> Work:
+    return Work.parse(machine.files.read(paths.UPDATES))
+
+
+@pytest.mark.parametrize("name", ["server11", "worker21"])
+def test_what_is_due_as_json(
+    name: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    world = updated_cluster(CLOSED)
+    make_due(world, ENGINE)
+    machine = world.machines[name]
+    monkeypatch.setattr(update_verb, "need_root", lambda _: None)
+    monkeypatch.setattr(update_verb, "spec_with_updates", lambda: machine.spec)
+    monkeypatch.setattr("nodeagent.machine.adapters.local_host.this_machine", lambda: machine.host)
+    assert cli.main(["update", "--json"]) == 0
+    printed = capfd.readouterr().out
+    assert_fits(json.loads(printed), "update.schema.json")
+    assert_golden(f"update.{machine.spec.role}.json", printed)
+    assert cli.main(["update", "--json", "--now"]) == Exit.USAGE
+    assert not machine.files.exists(paths.UPDATE_ASKED)
+
+
+def test_one_node_at_a_time_and_the_leader_last() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE, KERNEL, EDITOR)
+    for machine in world.machines.values():
+        machine.updater.available.remove(EDITOR)  # it is neither; see the next test
+    server = world.machines["server11"]
+    assert update_list.text(update_list.read(server.spec, server.host), 80).splitlines() == [
+        "worker21, worker22, server12, server13, server11: docker.io 28.1.5 to 28.5.2,",
+        "  linux-image-amd64 6.12.1 to 6.12.9",
+        "one node after another, window: 22:00-23:00 (UTC); to begin now:",
+        "  sudo nodeagent update --now",
+    ]
+    assert run_until_updated(world) == ORDER
+    for machine in world.machines.values():
+        assert machine.updater.installed == ["docker.io", "linux-image-amd64"]
+        assert machine.systemd.reboots == 1
+    assert drained(world) == set()
+    converge(world)
+
+
+@pytest.mark.parametrize(("update", "reboots"), [(KERNEL, 1), (BUS, 1), (ENGINE, 0)])
+def test_what_takes_a_reboot(update: Upgrade, reboots: int) -> None:
+    """A new kernel, whether or not its package says so, and what asks for it."""
+    world = updated_cluster()
+    make_due(world, update)
+    assert run_until_updated(world) == ORDER
+    assert {machine.systemd.reboots for machine in world.machines.values()} == {reboots}
+
+
+@pytest.mark.parametrize(("active", "reboots"), [("activating", False), ("inactive", True)])
+def test_the_reboot_does_not_end_the_unit_that_asks_for_it(active: str, reboots: bool) -> None:
+    state = UpdatesState(
+        node="worker21",
+        guards={},
+        is_known=True,
+        work=Work(turn=7, reboot_in="this"),
+        unit=Unit("loaded", active),
+        boot_id="this",
+        turn=Turn(number=7, node="worker21", phase="update"),
+    )
+    spec = make_spec("worker", updates="{window: never}")
+    [report] = STEP.diff(spec, state).changes
+    assert isinstance(report, UpdateRecord)
+    plan = STEP.diff(spec, replace(state, entries={report.key: Entry(report.value, 1)}))
+    assert ["reboot" in str(change) for change in plan.changes] == [True] * reboots
+
+
+def test_only_what_the_spec_names_is_updated() -> None:
+    world = updated_cluster(packages="[security]")
+    make_due(world, ENGINE, KERNEL, EDITOR)
+    for _ in rounds(world, 40):
+        pass
+    for machine in world.machines.values():
+        assert machine.updater.installed == ["linux-image-amd64"]
+        assert machine.updater.available == [ENGINE, EDITOR]
+
+
+DOCKERS = Upgrade("docker-ce", "5:28.5.2-1~debian.13", "5:29.1.3-1~debian.13", is_security=False)
+CONTAINERD = Upgrade("containerd.io", "1.7.27-1", "2.2.0-1", is_security=False)
+FIXED = "docker-ce 5:28.5.2-1~debian.13 to 5:28.5.3-1~debian.13"
+VERSIONS = {
+    "docker-ce": ("5:29.1.3-1~debian.13", "5:29.0.0-1~debian.13", "5:28.5.3-1~debian.13"),
+    "containerd.io": ("2.2.0-1", "1.7.29-1", "1.7.28-1"),
+}
+
+
+@pytest.mark.parametrize(
+    ("engine", "due", "held"),
+    [
+        pytest.param(
+            "null",
+            (FIXED, "containerd.io 1.7.27-1 to 1.7.29-1"),
+            ("docker-ce 29.1.3-1~debian.13", "containerd.io 2.2.0-1"),
+            id="within-the-installed-one",
+        ),
+        pytest.param(
+            "29", (str(DOCKERS), str(CONTAINERD)), (), id="to-the-one-that-the-spec-names"
+        ),
+        pytest.param(
+            "28",
+            (FIXED, str(CONTAINERD)),
+            ("docker-ce 29.1.3-1~debian.13",),
+            id="the-spec-names-the-installed-one",
+        ),
+    ],
+)
+def test_an_engine_gets_no_major_version_that_nobody_named(
+    engine: str, due: tuple[str, ...], held: tuple[str, ...]
+) -> None:
+    world = updated_cluster()
+    worker = world.machines["worker21"]
+    worker.spec = make_spec(
+        "worker", updates=f"{{window: never, packages: engine, engine: {engine}}}"
+    )
+    worker.updater.available = [DOCKERS, CONTAINERD]
+    worker.updater.versions = dict(VERSIONS)
+    worker.systemd.begin(paths.UPDATE_UNIT)
+    assert work_of(worker).due == due
+    assert work_of(worker).held == tuple(
+        f"{each} is another major version (for it: updates.engine)" for each in held
+    )
+    ask(worker)
+    for _ in rounds(world, 30):
+        pass
+    assert worker.updater.installed == ["docker-ce", "containerd.io"]
+    assert turn(world).trouble == ""
+    assert work_of(worker).due == ()
+
+
+def test_an_engine_that_apt_keeps_back_is_told() -> None:
+    worker = updated_cluster().machines["worker21"]
+    worker.updater.kept = ("bash", "docker.io")
+    worker.systemd.begin(paths.UPDATE_UNIT)
+    said = "apt keeps docker.io back (apt-get --simulate install docker.io says why)"
+    assert work_of(worker).held == (said,)
+
+
+def test_nothing_of_it_runs_where_it_was_not_asked_for() -> None:
+    world = updated_cluster(hours="")
+    make_due_without_unit = [ENGINE, KERNEL]
+    for machine in world.machines.values():
+        machine.updater.available = list(make_due_without_unit)
+    for _ in rounds(world, 3):
+        pass
+    for machine in world.machines.values():
+        assert machine.systemd.units[paths.UPDATE_UNIT].invocation == ""
+        assert not machine.files.exists(paths.UPDATES)
+    assert not [key for key in world.kv if "updates" in key]
+
+
+def test_a_window_that_ends_in_the_middle() -> None:
+    """The node whose turn it is goes on, and the next one has its turn the next day."""
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    for _ in rounds(world):
+        if turn(world).node:
+            break
+    for machine in world.machines.values():
+        machine.clock.t += 3600
+    for _ in rounds(world, 10):
+        pass
+    updated = [machine.name for machine in world.machines.values() if machine.updater.installed]
+    assert updated == [ORDER[0]]
+    assert turn(world).node == ""
+    assert drained(world) == set()
+    open_window(world, after_s=22.5 * 3600)
+    assert run_until_updated(world) == ORDER[1:]
+
+
+def test_a_node_whose_clock_is_wrong_waits_for_its_own() -> None:
+    world = updated_cluster()
+    world.machines["worker21"].clock.t += 7200
+    make_due(world, ENGINE)
+    for _ in rounds(world, 40):
+        pass
+    left = [machine.name for machine in world.machines.values() if machine.updater.available]
+    assert left == ["worker21"]
+
+
+def test_the_next_step_waits_for_the_tasks() -> None:
+    """For those of the drained node to end, and for the services to have all theirs again."""
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
+    swarm.tasks["worker21"] = 1
+    swarm.is_slow = True
+    for _ in rounds(world, 5):
+        assert turn(world).phase in ("", "drain")
+    assert swarm.drained == {"worker21"}
+    swarm.tasks.clear()
+    swarm.lacking = 2
+    for _ in rounds(world, 10):
+        assert turn(world).node == "worker21"
+    assert turn(world).phase == "return"
+    swarm.lacking = 0
+    assert run_until_updated(world) == ORDER[1:]
+
+
+def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    server = world.machines["server11"]
+    state = rolling_update.observe(server.spec, server.host)
+    assert state is not None
+    only_servers = {node: report for node, report in state.reports.items() if "server" in node}
+    state = replace(state, reports=only_servers)
+    assert rolling_update.obstacle(server.spec, state) == ""
+    two = tuple(entry for entry in state.cluster.swarm if entry.name != "server13")
+    state = replace(state, cluster=replace(state.cluster, swarm=two))
+    assert rolling_update.obstacle(server.spec, state) == "Swarm manager no. 3"
+
+
+def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    victim, other = world.machines["worker21"], world.machines["worker22"]
+    for _ in rounds(world):
+        if turn(world).phase == "update":
+            break
+    victim.lose_power()
+    restarts = other.systemd.restarts
+    updates = f"{{window: {OPEN}, packages: [engine, security]}}"
+    other.spec = make_spec("worker", updates=updates, engine="{log: {max_size: 20m}}")
+    sentences = [cycle(other).sentence for _ in range(5)]
+    assert "worker21 to be updated" in sentences[-1]
+    assert other.systemd.restarts == restarts
+    victim.boot()
+    run_until_updated(world)
+    assert other.systemd.restarts > restarts
+
+
+def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    victim = world.machines["worker21"]
+    victim.updater.error = "E: No space left on device"
+    for _ in rounds(world, 10):
+        pass
+    for machine in world.machines.values():
+        result = cycle(machine)
+        assert result.is_ready
+        assert "updates have stopped: worker21: " in result.sentence
+        assert "No space left on device" in result.sentence
+        assert machine.updater.installed == []
+    assert drained(world) == set()
+    server = world.machines["server11"]
+    words = " ".join(update_list.text(update_list.read(server.spec, server.host), 80).split())
+    assert "once that is mended: sudo nodeagent update --now" in words
+    assert "No space left on device" in update_list.read(server.spec, server.host)["stopped"]
+    failed = turn(world)
+    ask(world.machines["worker22"])  # it cannot speak for worker21
+    for _ in rounds(world, 10):
+        assert (turn(world).phase, turn(world).number) == ("failed", failed.number)
+    victim.updater.error = ""
+    ask(server)
+    assert run_until_updated(world) == ORDER
+    for _ in rounds(world, 3):
+        pass
+    assert not server.files.exists(paths.UPDATE_ASKED)
+
+
+@pytest.mark.parametrize("upgrade", [ENGINE, Upgrade("runc", "1.1", "1.2", is_security=True)])
+def test_an_engine_is_restarted_although_the_unit_was_killed_after_apt(upgrade: Upgrade) -> None:
+    worker = updated_cluster().machines["worker21"]
+    before = worker.systemd.unit(paths.ENGINE_UNIT).invocation
+    worker.updater.available = [upgrade]
+    worker.updater.install([upgrade])
+    worker.files.write(paths.UPDATE_TURN, "1", 0o600)
+    worker.systemd.begin(paths.UPDATE_UNIT)
+    assert worker.systemd.unit(paths.ENGINE_UNIT).invocation != before
+    assert (work_of(worker).turn, work_of(worker).due) == (1, ())
+
+
+def test_an_engine_that_was_updated_and_never_restarted_gets_a_turn() -> None:
+    world = updated_cluster()
+    worker = world.machines["worker21"]
+    before = worker.systemd.unit(paths.ENGINE_UNIT).invocation
+    worker.updater.available = [ENGINE]
+    worker.updater.install([ENGINE])
+    worker.systemd.begin(paths.UPDATE_UNIT)
+    assert work_of(worker).due == ("restart of the updated Engine",)
+    drained_at_restart = None
+    for _ in rounds(world, 15):
+        is_restarted = worker.systemd.unit(paths.ENGINE_UNIT).invocation != before
+        if is_restarted and drained_at_restart is None:
+            drained_at_restart = set(drained(world))
+    assert drained_at_restart == {"worker21"}
+    assert (len(work_of(worker).history), turn(world).node, work_of(worker).due) == (1, "", ())
+
+
+def test_an_engine_that_does_not_start_any_more_stops_it_for_everybody() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    victim = world.machines["worker21"]
+    victim.systemd.failing_units[paths.ENGINE_UNIT] = ("failed to start daemon: no such driver",)
+    for _ in rounds(world, 10):
+        pass
+    others = [machine for machine in world.machines.values() if machine is not victim]
+    for machine in others:
+        sentence = cycle(machine).sentence
+        assert "updates have stopped: worker21: " in sentence
+        assert machine.updater.installed == []
+    assert drained(world) <= {"worker21"}
+
+
+def test_a_node_that_does_not_come_back_is_named_everywhere() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    victim = world.machines["worker21"]
+    for _ in rounds(world):
+        if turn(world).phase == "update":
+            break
+    victim.lose_power()
+    others = [machine for machine in world.machines.values() if machine is not victim]
+    for machine in others:
+        machine.clock.t += LATE_S
+    for _ in range(5):
+        sentences = [cycle(machine).sentence for machine in others]
+    assert all("worker21 has not come back from its update" in text for text in sentences)
+    assert not [machine.name for machine in others if machine.updater.installed]
+    victim.boot()
+    for machine in world.machines.values():
+        machine.clock.t -= LATE_S if machine is not victim else 0
+    assert run_until_updated(world) == ORDER[1:]
+    assert victim.updater.installed == ["docker.io"]
+
+
+def test_nobody_goes_while_another_node_is_away() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    world.machines["worker22"].lose_power()
+    others = [machine for machine in world.machines.values() if machine.name != "worker22"]
+    for _ in range(5):
+        for machine in others:
+            cycle(machine)
+    assert turn(world).node == ""
+    world.machines["worker22"].boot()
+    assert run_until_updated(world) == ORDER
+
+
+@pytest.mark.parametrize("death", ["agent", "power"])
+@pytest.mark.parametrize("name", ["worker21", "server11"])
+@pytest.mark.parametrize("after", range(1, 12))
+@pytest.mark.full
+def test_killed_after_every_change(name: str, after: int, death: str) -> None:
+    """On a worker and on the acting server, which leads the Swarm, too."""
+    world = updated_cluster()
+    make_due(world, ENGINE, KERNEL)
+    victim = world.machines[name]
+    kill = killer(after)
+    is_killed = False
+    for _ in range(MOST_ROUNDS):
+        for machine in world.machines.values():
+            try:
+                cycle(machine, kill if machine is victim and not is_killed else None)
+            except Killed:
+                is_killed = True
+                if death == "power":
+                    machine.lose_power()
+                    machine.boot()
+            reboot_if_asked(machine)
+            assert len(drained(world)) <= 1
+        if is_updated(world):
+            break
+    for machine in world.machines.values():
+        assert machine.updater.installed == ["docker.io", "linux-image-amd64"]
+    assert turn(world).node == ""
+    assert drained(world) == set()
+    converge(world)
+
+
+def test_a_single_server_is_updated_only_when_somebody_asks() -> None:
+    world = World()
+    spec = make_spec(servers=1, join="[]", updates=f"{{window: {OPEN}, packages: engine}}")
+    server = world.machine(spec, "10.10.0.11")
+    converge(world)
+    make_due(world, ENGINE)
+    for _ in rounds(world, 5):
+        pass
+    assert server.updater.installed == []
+    ask(server)
+    assert run_until_updated(world) == ["server11"]
+
+
+def test_a_worker_asks_for_itself_alone() -> None:
+    world = updated_cluster(hours=CLOSED)
+    make_due(world, ENGINE)
+    worker = world.machines["worker22"]
+    ask(worker)
+    for _ in rounds(world, 20):
+        pass
+    updated = [machine.name for machine in world.machines.values() if machine.updater.installed]
+    assert updated == ["worker22"]
+
+
+def test_a_clock_that_is_ahead_silences_nobody() -> None:
+    """The same text twice would be one request, a later time is not."""
+    world = updated_cluster(hours=CLOSED)
+    worker, server = world.machines["worker22"], world.machines["server11"]
+    worker.clock.t += 365 * 86400
+    ask(worker)
+    for _ in rounds(world, 10):
+        pass
+    make_due(world, ENGINE)
+    ask(server)
+    assert run_until_updated(world) == ORDER
+
+
+def test_what_came_out_since_the_last_look_is_updated_too() -> None:
+    """Nobody who types `update --now` for a hole that is in the news wants that of yesterday."""
+    world = updated_cluster(hours=CLOSED)
+    for machine in world.machines.values():
+        machine.updater.available = [KERNEL]
+    ask(world.machines["server12"])
+    assert run_until_updated(world) == ORDER
+
+
+def test_a_node_that_cannot_look_holds_up_nobody() -> None:
+    world = updated_cluster(hours=CLOSED)
+    for machine in world.machines.values():
+        machine.updater.available = [KERNEL]
+    broken = world.machines["worker22"]
+    broken.systemd.failing_units[paths.UPDATE_UNIT] = ("MemoryError",)
+    ask(world.machines["server12"])
+    others = [machine for machine in world.machines.values() if machine is not broken]
+    for _ in rounds(world, 40):
+        pass
+    assert [machine.updater.available for machine in others] == [[]] * len(others)
+
+
+def test_what_an_owner_has_drained_stays_so() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    drained(world).add("worker21")
+    run_until_idle(world, MOST_ROUNDS)
+    assert not [machine for machine in world.machines.values() if machine.updater.available]
+    assert drained(world) == {"worker21"}
+
+
+def test_consul_and_nodeagent_are_updated_without_a_drain() -> None:
+    world = updated_cluster(packages="[consul]")
+    for machine in world.machines.values():
+        machine.images.builds[machine.spec.consul.image] += 1
+        machine.clock.on_wait = partial(run_agent, machine)  # beside the unit
+        machine.systemd.begin(paths.UPDATE_UNIT)
+    for _ in rounds(world, 40):
+        assert drained(world) == set()
+    for machine in world.machines.values():
+        assert machine.files.texts[paths.CONSUL_BINARY].endswith("build 1")
+    converge(world)
+
+
+def offer_release(world: World, sha256: str) -> None:
+    """Have a file of this digest where nodes look for releases, and have all of them look."""
+    for _ in rounds(world, 2):
+        pass
+    for machine in world.machines.values():
+        machine.web.contents = {f"http://10.10.0.12:8310/{sha256}": "a newer release"}
+        machine.systemd.begin(paths.UPDATE_UNIT)
+    for _ in rounds(world, 40):
+        pass
+
+
+def test_the_newest_release_of_any_server_goes_to_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = updated_cluster(packages="[nodeagent]")
+    monkeypatch.setattr(updates, "__version__", "99.0")
+    sha256 = hashlib.sha256(b"a newer release").hexdigest()
+    world.machines["server12"].files.texts[paths.RELEASE_DIGEST] = f"{sha256}\n"
+    world.machines["worker21"].files.texts[paths.RELEASE_DIGEST] = "0" * 64
+    offer_release(world, sha256)
+    assert turn(world).release == f"99.0 {sha256}"
+    assert {tuple(m.updater.installed) for m in world.machines.values()} == {("nodeagent",)}
+
+
+@pytest.mark.parametrize("digests", ["19", "91"])
+def test_of_two_builds_of_a_version_all_get_the_first(digests: str) -> None:
+    """Neither a digest nor a server's name says which is newer; and who has that version stays."""
+    world = updated_cluster(packages="[nodeagent]")
+    first, second = (digit * 64 for digit in digests)
+    world.machines["server12"].files.texts[paths.RELEASE_DIGEST] = first
+    offer_release(world, first)
+    for name in ("server11", "server13"):
+        world.machines[name].files.texts[paths.RELEASE_DIGEST] = second
+    offer_release(world, second)
+    assert turn(world).release == f"{__version__} {first}"
+    assert {work_of(machine).due for machine in world.machines.values()} == {()}
+
+
+@pytest.mark.parametrize("acting", ["of this release", "of 0.1.0"])
+def test_no_node_installs_what_a_worker_calls_a_release(
+    acting: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Root on a worker can register `nodeagent` on any node, with any version and digest.
+
+    A server of release 0.1.0 that acts for the others believes that.
+    """
+    world = updated_cluster(packages="[nodeagent]")
+    sha256 = hashlib.sha256(b"a newer release").hexdigest()
+    monkeypatch.setattr("nodeagent.steps.consul.node_registration.__version__", "99.0")
+    for machine in world.machines.values():
+        machine.files.texts[paths.RELEASE_DIGEST] = sha256
+    monkeypatch.setattr(updates, "_own_release", lambda *_: "")
+    if acting == "of 0.1.0":
+        monkeypatch.setattr(rolling_update, "_newest_release", lambda *_: f"99.0 {sha256}")
+    offer_release(world, sha256)
+    assert turn(world).release == (f"99.0 {sha256}" if acting == "of 0.1.0" else "")
+    assert {tuple(m.updater.installed) for m in world.machines.values()} == {()}
+
+
+def test_a_worker_does_not_choose_the_numbers_of_turns() -> None:
+    """They would soon be too long to be read."""
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    server = world.machines["server11"]
+    state = rolling_update.observe(server.spec, server.host)
+    assert state is not None
+    boasting = replace(state.reports["worker21"], ended=2**63 - 1)
+    state = replace(state, reports={**state.reports, "worker21": boasting})
+    [begin] = rolling_update.plan(server.spec, state)
+    begin.apply(server.host)
+    assert 0 < turn(world).number <= server.clock.now()
+
+
+def test_other_programs_are_kept_from_restarting_an_engine() -> None:
+    world = updated_cluster()
+    worker = world.machines["worker21"]
+    readers = list(GUARDS)
+    worker.files.texts[readers[0]] = ""
+    worker.files.directories.add(readers[1])
+    cycle(worker)
+    for path, text in GUARDS.values():
+        assert worker.files.read(path) == text
+    assert STEP.undo is not None
+    reset = STEP.undo(worker.spec, STEP.observe(worker.spec, worker.host))
+    assert reset.changes == tuple(RemoveFile(path) for path, _ in GUARDS.values())
+    worker.spec = make_spec("worker")
+    cycle(worker)
+    for path, _ in GUARDS.values():
+        assert worker.files.read(path) is None
+    assert not worker.files.exists(paths.UPDATES)
+    assert "nodeagent/demo/nodes/worker21/updates" not in world.kv
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "[]",
+        "{}",
+        '{"due": 5}',
+        '{"due": [], "stops_containers": 1, "is_open": 1, "asked": "x", "ended": 0, "error": ""}',
+    ],
+)
+def test_a_report_that_a_workers_root_made_up_is_none(text: str) -> None:
+    assert Report.parse(text) is None
+
+
+def test_a_unit_that_crashes_is_a_failed_update() -> None:
+    world = updated_cluster()
+    make_due(world, ENGINE)
+    victim = world.machines["worker21"]
+    victim.systemd.failing_units[paths.UPDATE_UNIT] = ("MemoryError",)
+    with contextlib.suppress(StopIteration):
+        for _ in rounds(world, 10):
+            pass
+    assert turn(world).trouble == "worker21: nodeagent-update.service fails: MemoryError"
+    unit = victim.systemd.units[paths.UPDATE_UNIT]
+    assert unit == replace(unit, active="failed")
+    assert isinstance(unit, Unit)

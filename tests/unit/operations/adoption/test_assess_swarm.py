@@ -1,0 +1,92 @@
+"""What `adopt` makes of the machines that it has looked at."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from nodeagent.errors import HostError, RefusedError
+from nodeagent.machine.model import SwarmNode
+from nodeagent.operations.adoption import inspect_machine
+from nodeagent.operations.adoption.assess_swarm import Member, Survey
+from nodeagent.operations.provision.machine_list import Target
+
+ENTRY = SwarmNode("id", "alder", "manager", "ready", address="10.0.0.1", is_reachable=True)
+FOUND = inspect_machine.Found(
+    name="alder",
+    processor="x86_64",
+    python=(3, 11),
+    addresses={"10.0.0.1": "10.0.0.0/24"},
+    ports=frozenset({22, 2377}),
+    has_ufw=False,
+    cluster="",
+    is_half_installed=False,
+    is_adopted=False,
+    engine="26.1.5",
+    is_snap=False,
+    daemon_json="",
+    containers=3,
+    state="active",
+    node_id="id",
+    swarm_id="swarm",
+    has_autolock=False,
+    services=2,
+    nodes=(ENTRY,),
+)
+
+
+def survey(left_out: SwarmNode | None = None, **changes: Any) -> Survey:
+    found = replace(FOUND, **changes)
+    member = Member(Target(found.name, "10.0.0.1", "10.0.0.1", "server"), found, ENTRY)
+    if left_out is None:
+        return Survey(found, [member], {})
+    why = "not reached" if left_out.is_reachable else left_out.state
+    return Survey(replace(found, nodes=(ENTRY, left_out)), [member], {left_out.id: why})
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"cluster": "other"}, "alder is a node of cluster other"),
+        ({"name": "my_host"}, "cannot name a node"),
+        ({"python": (3, 8)}, "Python 3.8"),
+        ({"engine": "19.03.15"}, "needs 20.10 or newer"),
+        ({"is_snap": True}, "the docker snap"),
+        ({"addresses": {"172.16.0.1": "172.16.0.0/24"}}, "the third word of its line"),
+        ({"ports": frozenset({2378})}, "does not listen on port 2377"),
+        ({"left_out": replace(ENTRY, id="2", name="birch")}, "the manager birch is not reached"),
+    ],
+)
+def test_what_keeps_a_swarm_from_being_adopted(changes: dict[str, Any], words: str) -> None:
+    survey().check("demo")
+    with pytest.raises(RefusedError, match=words):
+        survey(**changes).check("demo")
+
+
+@pytest.mark.parametrize(
+    ("taken", "offset", "domain"),
+    [((), None, "consul"), ((8500,), 1000, "nodeagent"), ((8301, 9600), 2000, "nodeagent")],
+)
+def test_consul_gets_ports_that_are_free(
+    taken: tuple[int, ...], offset: int | None, domain: str
+) -> None:
+    cluster = survey(ports=frozenset({2377, *taken})).cluster("demo")
+    assert (cluster.consul.port_offset, cluster.domain) == (offset, domain)
+
+
+def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known() -> None:
+    gone = replace(ENTRY, id="2", name="birch\x1b[2J", state="down", is_reachable=False)
+    found = survey(gone, daemon_json='{"log-driver": "journald"}')
+    found.check("demo")
+    said = list(found.paragraphs(found.cluster("demo")))
+    assert "  alder: dns" in said
+    assert said[-1].endswith("If it is gone for good: docker node demote 2")
+    assert "\x1b" not in "".join(said)
+
+
+@pytest.mark.parametrize("output", ["", "Welcome!", "[]", '{"addresses": ["x"]}'])
+def test_an_answer_that_is_none(output: str) -> None:
+    with pytest.raises(HostError, match="unclear answer"):
+        inspect_machine.read("alder", output)

@@ -1,0 +1,174 @@
+"""Machines behind SSH, for the tests of `bootstrap`."""
+
+from __future__ import annotations
+
+import io
+import json
+import tarfile
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PosixPath
+from typing import Any
+
+import yaml
+
+from nodeagent.errors import AnotherKey, NotReached
+from nodeagent.features.backups.restore_source import Source
+from nodeagent.operations.provision import bootstrap, cloud_config, machine_list
+from nodeagent.operations.provision.bootstrap import Bootstrap, Order
+from nodeagent.spec import secrets, spec
+from nodeagent.spec.spec import Role, Spec
+from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
+
+LIST = "server1 203.0.113.1 10.0.0.1\nworker1 203.0.113.2 10.0.0.2\n"
+PROGRAM = "a release"
+OWNERS_FILE = Path("demo/cluster.yaml")
+
+
+@dataclass
+class Remote:
+    """One machine behind SSH."""
+
+    about: dict[str, Any]  # what it answers otherwise than a droplet
+    refuses: int = 0  # so many logins, before it lets anybody in
+    words: str = "Connection refused"
+    key: str = ""  # by which it is known
+    has_another_key: bool = False
+    installed: dict[str, str] = field(default_factory=dict)
+
+    def edit_spec(self, **keys: object) -> None:
+        self.about["spec"] = yaml.safe_dump(spec_of(self) | keys)
+
+
+@dataclass
+class FakeShell:
+    """Machines that do as Bootstrap's commands say, by their addresses."""
+
+    remotes: dict[str, Remote]
+    is_behind_firewall: bool = True
+    user_data: str = ""  # in place of a right one
+    commands: list[tuple[str, str]] = field(default_factory=list)
+    probed: list[str] = field(default_factory=list)
+
+    def known_key(self, machine: str) -> str:
+        return self.remotes[machine].key
+
+    def run(
+        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        assert timeout_s > 0
+        remote = self.remotes[machine]
+        if remote.has_another_key:
+            raise AnotherKey(machine, "SHA256:new", f"ssh-keygen -R {machine}")
+        if remote.words != "Connection refused":  # then somebody is there
+            remote.key = f"ED25519 of {machine}"
+        if remote.refuses:
+            remote.refuses -= 1
+            raise NotReached("log in to", machine, remote.words)
+        remote.key = f"ED25519 of {machine}"
+        word = command.split()[0]
+        self.commands.append((machine, word))
+        if word == "python3":
+            return json.dumps(_droplet(machine) | remote.about)
+        if command == bootstrap.INSTALL:
+            with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
+                for entry in archive:
+                    file = archive.extractfile(entry)
+                    assert file is not None
+                    remote.installed[f"/{entry.name}"] = file.read().decode()
+            remote.about.setdefault("spec", remote.installed.get(f"{cloud_config.STAGE}/node.yaml"))
+        if command.startswith("nodeagent user-data"):
+            return self.user_data or _user_data(
+                remote, "server" if "server" in arguments else "worker"
+            )
+        return ""
+
+    def is_open(self, machine: str, port: int) -> bool:
+        assert port == 2377
+        self.probed.append(machine)
+        node = spec_of(self.remotes.get(machine, Remote({})))
+        return not self.is_behind_firewall and node.get("ports", {}).get("cluster") != "closed"
+
+
+def _droplet(machine: str) -> dict[str, object]:
+    """What the machine at 203.0.113.N answers."""
+    number = machine.rpartition(".")[2]
+    return {
+        "hostname": "server1" if number == "1" else f"worker{int(number) - 1}",
+        "interfaces": [["eth0", f"203.0.113.{number}/24"], ["eth1", f"10.0.0.{number}/16"]],
+        "private_address": f"10.0.0.{number}",
+        **{"processor": "x86_64", "python": [3, 12], "linux": ["6", "1"], "can_have_nft": True},
+        **{"baked": "", "spec": ""},
+    }
+
+
+def _user_data(server: Remote, role: Role) -> str:
+    node = spec.parse(server.about["spec"], "node.yaml", Spec)
+    assert node.is_server, "only a server can do that"
+    if not node.is_secured:
+        return cloud_config.render(node, role, None)
+    text = server.installed[f"{cloud_config.STAGE}/secrets.json"]
+    keys = secrets.parse(text, "secrets.json", "server", PKI)
+    assert isinstance(keys, secrets.ServerSecrets)
+    return cloud_config.render(
+        node, role, cloud_config.secrets_text(node, role, keys, PKI, FakeClock().now())
+    )
+
+
+def a_machine(**changes: object) -> Remote:
+    return Remote(changes)
+
+
+def spec_of(remote: Remote) -> dict[str, Any]:
+    return yaml.safe_load(remote.about.get("spec", "")) or {}
+
+
+class Program(PosixPath):
+    def read_bytes(self) -> bytes:
+        return PROGRAM.encode()
+
+
+@dataclass
+class Rig:
+    """The owner's computer, with the command as it was typed last."""
+
+    shell: FakeShell
+    files: FakeFiles = field(default_factory=lambda: FakeFiles({}))
+    said: list[str] = field(default_factory=list)
+    text: str = LIST
+    servers: Sequence[str] = ()
+    program: str = "nodeagent-x86_64.pyz"
+    may_be_open: bool = False
+    source: Source | None = None
+
+    def run(self, text: str | None = None) -> list[Path]:
+        self.text = self.text if text is None else text
+        web = FakeWeb(self.files, {self.program: PROGRAM})
+        work = Bootstrap(self.shell, self.files, web, PKI, FakeClock(), self.said.append)
+        targets = machine_list.parse(self.text, self.servers)
+        return work.run(
+            Order("demo", targets, Program(self.program), self.may_be_open, self.source)
+        )
+
+    def write(self, text: str) -> None:
+        self.files.write(OWNERS_FILE, text, 0o600)
+
+    def rent(self, name: str, *addresses: str, **about: object) -> Remote:
+        """Add a machine with these `INTERFACE ADDRESS/BITS` to the list; the first is its login."""
+        interfaces = [address.split() for address in addresses]
+        login = interfaces[0][1].partition("/")[0]
+        remote = a_machine(hostname=name, interfaces=interfaces, private_address="", **about)
+        self.shell.remotes[login] = remote
+        self.text += f"{name} {login}\n"
+        return remote
+
+
+def rig(**remotes: Remote) -> Rig:
+    """Two droplets; a keyword's last digit is that of the address whose machine it replaces."""
+    usual = {"203.0.113.1": a_machine(), "203.0.113.2": a_machine()}
+    changed = {f"203.0.113.{name[-1]}": remote for name, remote in remotes.items()}
+    return Rig(FakeShell({**usual, **changed}))
+
+
+def no_machines() -> Rig:
+    return Rig(FakeShell({}), text="")
