@@ -25,7 +25,7 @@ from typing import ClassVar, TextIO
 
 from nodeagent import __build__, __version__
 from nodeagent.commands.arguments import Parser
-from nodeagent.commands.verbs import VERBS
+from nodeagent.commands.verbs import FORMER_NAMES, VERBS
 from nodeagent.errors import Exit, HostError, NodeagentError
 from nodeagent.machine.adapters import standard_streams
 
@@ -76,6 +76,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(words: Sequence[str]) -> int:
     """Parse the command line, set up the log and call the verb's function."""
+    words = _with_current_verb(words)
     parser = make_parser(words)
     arguments = parser.parse_args(words)
     _set_up_log(arguments.verb, is_verbose=arguments.verbose)
@@ -153,6 +154,14 @@ def make_parser(words: Sequence[str] | None = None) -> argparse.ArgumentParser:
         else:
             verbs.add_parser(name, help=verb.about, add_help=False)
     return parser
+
+
+def _with_current_verb(words: Sequence[str]) -> Sequence[str]:
+    """Replace a verb's former name, which is the first word that is no option, by today's."""
+    for position, word in enumerate(words):
+        if not word.startswith("-"):
+            return [*words[:position], FORMER_NAMES.get(word, word), *words[position + 1 :]]
+    return words
 
 
 def _needed_verbs(words: Sequence[str] | None) -> tuple[Collection[str], Collection[str]]:

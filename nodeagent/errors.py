@@ -64,7 +64,7 @@ class SpecError(NodeagentError):
         self.problems = problems
 
     @property
-    def sentence(self) -> str:
+    def message(self) -> str:
         """Return the first problem and the number of the others, for a place with one line."""
         more = len(self.problems) - 1
         tail = f" (and {more} more: nodeagent validate)" if more else ""

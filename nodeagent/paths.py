@@ -78,13 +78,13 @@ ENGINE_PORT_UNIT = ENGINE_PORT_SOCKET.name
 SYSTEM_ENGINE_UNIT = "nodeagent-engine.service"
 CONSUL_UNIT = "nodeagent-consul.service"
 GRUB_UNIT = "nodeagent-grub.service"
-GUARD_UNIT = "nodeagent-guard.service"
+METADATA_BLOCK_UNIT = "nodeagent-guard.service"
 PORTS_UNIT = "nodeagent-ports.service"  # the step `ports` writes it
 UPDATE_UNIT = "nodeagent-update.service"
-PICTURE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
-ROWS_UNIT = "nodeagent-rows.service"  # likewise
+BASELINE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
+FDB_REPAIR_UNIT = "nodeagent-rows.service"  # likewise
 COMPILE_UNIT = "nodeagent-compile.service"  # likewise
-FAREWELL_UNIT = "nodeagent-farewell.service"  # likewise
+SHUTDOWN_DRAIN_UNIT = "nodeagent-farewell.service"  # likewise
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
 REDIRECT_UNIT = "nodeagent-redirect.service"
@@ -113,7 +113,9 @@ SHELL_FILES = (  # completions and the manual page, where shells and man look fo
 
 STATE = Path("/var/lib/nodeagent")
 IDENTITY = STATE / "identity.json"  # whose state this is: see steps/node/identity.py
-ASIDE = STATE / "aside"  # what came with a copied disk or has become useless, in numbered folders
+QUARANTINE = (
+    STATE / "aside"
+)  # what came with a copied disk or has become useless, in numbered folders
 PAUSED = STATE / "paused"  # since when, by whom and why: see converge/pause.py
 KERNEL_REBOOT = STATE / "kernel-reboot"  # in which boot this node asked for its one reboot
 SWARM_MODE = STATE / "swarm-mode"  # classic or native: what this node became
@@ -121,21 +123,21 @@ OWN_MTU = STATE / "own-mtu"  # that of the cluster address, where it has been be
 CLUSTER_MTU = STATE / "cluster-mtu"  # the smallest of all nodes, where that is below 1500
 DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
-PICTURES = (
+SNAPSHOTS = (
     STATE / "pictures.json"
 )  # of this node, for `diagnose` and `changes`: diagnose/baseline/snapshot_history.py
 UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and done
-UPDATE_TURN = STATE / "update-turn"  # which turn it is to make use of
-UPDATE_ASKED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
-WENT_DOWN = STATE / "went-down"  # the boot at whose end this node asked to be drained
-TRAITS_TOLD = (
+UPDATE_SLOT = STATE / "update-turn"  # which turn it is to make use of
+UPDATE_REQUESTED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
+DRAINED_AT_SHUTDOWN = STATE / "went-down"  # the boot at whose end this node asked to be drained
+TRAITS_PUBLISHED = (
     STATE / "traits-told"
 )  # the servers may know labels of this node: steps/swarm/node_labels.py
 ADOPTED = STATE / "adopted.json"  # its Engine was in its Swarm before: see steps/node/adoption.py
 BAKED = (
     STATE / "baked.yaml"
 )  # what this machine's image was baked with: operations/provision/baked_settings.py
-COLD = STATE / "cold"  # what `recover` copied or set aside, by date
+RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or set aside, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see features/backups/retention.py
 BACKUP_WORK = STATE / "backup-work"  # while one is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
@@ -146,7 +148,7 @@ SPARE_BYTES = 256 << 20  # what backups leave of their disk
 ENGINE_RECORD = STATE / "engine-options.json"  # which options in daemon.json are the program's
 ORIGINALS = STATE / "originals"  # the owner's files as they were, and specs that were replaced
 ORIGINAL_DAEMON_JSON = ORIGINALS / "daemon.json"
-TAKEN_BACK = ORIGINALS / "taken-back"  # what `changes --take-back` replaced, by path and number
+REVERTED_FILES = ORIGINALS / "taken-back"  # what `changes --take-back` replaced, by path and number
 ENGINE_REQUEST = STATE / "engine-request.pem"  # a worker's key, and what the servers are to sign
 ENGINE_SIGNED = STATE / "engine-signed.pem"  # what they answered: certificate, key, CAs
 
@@ -180,24 +182,24 @@ STEPS_SOCKET = RUN / "steps.sock"  # where the agent tells how its steps stand
 PLAN_SOCKET = RUN / "plan.sock"  # and here what they would change
 LOCK = RUN / "lock"  # locked during a round
 ALIVE = RUN / "alive"  # locked by the agent as long as it lives
-PICTURES_LOCK = RUN / "pictures-lock"  # locked while PICTURES is brought up to date
+SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while PICTURES is brought up to date
 BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is
 BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
 RESTORE_PROGRESS = RUN / "restore.json"  # what the restoration waits for
 RESTORE_SEEN = RUN / "restore-seen"  # the restore for which a restart of the Engine is planned
-REBOOT_ASKED = RUN / "reboot-asked"
+REBOOT_REQUESTED = RUN / "reboot-asked"
 
 # What is true for one boot: work that was begun. A step writes the file before a change that takes
 # effect only with a restart or reload, so that this is made up for after a kill.
 
-RESTART_PENDING = RUN / "engine-restart-pending"
+ENGINE_RESTART_PENDING = RUN / "engine-restart-pending"
 PORT_PENDING = RUN / "engine-port-pending"  # the port's files have changed, and are not yet read
 CONSUL_RELOAD_PENDING = RUN / "consul-reload-pending"
-CONSUL_DROP_IN_UNREAD = RUN / "consul-drop-in-unread"  # by systemd, since it was changed
+CONSUL_DROP_IN_PENDING = RUN / "consul-drop-in-unread"  # by systemd, since it was changed
 CONSUL_RESTART_PENDING = RUN / "consul-restart-pending"
 CONSUL_IN_ENGINE = RUN / "consul-in-engine"  # until the next boot, whatever starts with that
-PORTS_UNREAD = RUN / "ports-unread"  # the files in PORTS, by their unit
-PORTS_UNITS_UNREAD = RUN / "ports-units-unread"  # that unit and its drop-in, by systemd
+PORTS_RELOAD_PENDING = RUN / "ports-unread"  # the files in PORTS, by their unit
+PORTS_UNITS_PENDING = RUN / "ports-units-unread"  # that unit and its drop-in, by systemd
 RESOLVED_RESTART_PENDING = RUN / "resolved-restart-pending"
 
 # What is true for one boot: observations that one look cannot make
@@ -206,15 +208,21 @@ OPTIONS_CANDIDATE = RUN / "daemon.json.candidate"  # shown to dockerd before it 
 ENGINE_RAN = RUN / "engine-ran"  # the options with which the Engine has started
 STORE_READY = RUN / "engine-store-ready"  # Consul has the Engine's token
 STORE_MISSED = RUN / "engine-store-missed"  # the Engine has started without its store
-STRANDED_SEEN = RUN / "stranded-seen"  # after which start of it the containers were looked at
+STOPPED_CONTAINERS_CHECKED = (
+    RUN / "stranded-seen"
+)  # after which start of it the containers were looked at
 
 # These hold the time since when something is wrong. It is acted on only after a while.
 
-MANAGER_DOUBT = RUN / "swarm-manager-doubt"  # the Swarm's manager and Consul contradict each other
+MANAGER_MISMATCH = (
+    RUN / "swarm-manager-doubt"
+)  # the Swarm's manager and Consul contradict each other
 CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer
-UNHEARD = RUN / "unheard"  # nodes that the Swarm wrongly lists as down, or under other names
-MTU_DOUBT = RUN / "mtu-doubt"  # the interface has another MTU than OWN_MTU says
-MISNAMED = RUN / "misnamed"  # the Swarm has another name for this node
+STALE_NODE_STATUS = (
+    RUN / "unheard"
+)  # nodes that the Swarm wrongly lists as down, or under other names
+MTU_MISMATCH = RUN / "mtu-doubt"  # the interface has another MTU than OWN_MTU says
+HOSTNAME_MISMATCH = RUN / "misnamed"  # the Swarm has another name for this node
 REQUEST_SEEN = RUN / "request-seen"  # a worker's, which Consul's leader has not answered
 QUORUM_LOST = RUN / "quorum-lost"  # too few of the cluster's servers are alive
 CONSUL_LEGACY_ACLS = RUN / "consul-legacy-acls"  # a server has a leader, but no ACL system
@@ -256,6 +264,11 @@ CONSUL_GRPC_TLS_PORT = 8503 + CONSUL_OFFSET  # on servers since 1.14
 CONSUL_DNS_PORT = 8600 + CONSUL_OFFSET
 CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
 FILES_PORT = 8310  # where servers give new machines the program and Consul's image
+
+
+def is_marker(path: Path) -> bool:
+    """Whether a file only holds what the agent has to remember until the next boot."""
+    return path.is_relative_to(RUN) and path != OPTIONS_CANDIDATE  # dockerd reads that one
 
 
 def release(sha256: str) -> Path:

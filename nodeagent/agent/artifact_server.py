@@ -42,7 +42,7 @@ def places(files: Files, sha256: str) -> tuple[Path, ...]:
 
 
 @dataclass
-class Sharing:
+class ArtifactServer:
     """Has a server of the cluster give files at its cluster address; a worker gives none."""
 
     files: Files

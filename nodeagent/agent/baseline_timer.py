@@ -1,54 +1,51 @@
-"""When the agent has a picture of its node taken (picture/), by a process that ends again.
+"""Starts the job that records this node's baseline (diagnose/baseline/), about once an hour.
 
-The agent's own unit is a sandbox that sees no firewall, and its memory is to stay small.
+It is a job of its own because the agent's sandbox sees no firewall, and its memory is to stay small.
 """
 
 from __future__ import annotations
 
-import contextlib
-from dataclasses import dataclass
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.converge.changes import RunBeside
-from nodeagent.errors import HostError
+from nodeagent.converge.background_job import BackgroundJob
+from nodeagent.converge.changes import StartTransientUnit
+from nodeagent.converge.cycle import Cycle
 from nodeagent.machine.protocols import Host
+from nodeagent.spec.spec import NodeSpec
 
-READY_S = 120.0  # for which the node has been ready before the first one
-SHORTEST_S = 300.0  # between two
-LONGEST_S = 3600.0  # likewise; one takes a fifth of a second of a processor
-#: What the agent can see for itself. Containers that come and go change the mounts.
-SIGNS = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
-TAKE = RunBeside(
-    paths.PICTURE_UNIT,
-    "keep a picture of this node",
-    (str(paths.LAUNCHER), "picture"),
+READY_S = 120.0  # for which the node has been ready before a snapshot is taken
+MIN_INTERVAL_S = 300.0
+MAX_INTERVAL_S = 3600.0  # a snapshot takes a fifth of a second of a processor
+#: Where the agent can see a change for itself. Containers that come and go change the mounts.
+WATCHED_FILES = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
+RECORD_BASELINE = StartTransientUnit(
+    paths.BASELINE_UNIT,
+    "record a snapshot of this node's configuration",
+    (str(paths.LAUNCHER), "record-baseline"),
     ("RuntimeMaxSec=120", "LogLevelMax=notice", "Nice=10"),
 )
 
 
-@dataclass
-class Pictures:
-    """Has one taken each hour while the node is ready, and sooner after a sign of change."""
+class BaselineTimer:
+    """Starts the job each hour while the node is ready, and sooner after a watched file changed."""
 
-    host: Host
-    _ready_since: float | None = None  # by the monotonic clock, as the next one
-    _taken_at: float = float("-inf")
-    _signs: int = 0
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._job = BackgroundJob(host, RECORD_BASELINE, MIN_INTERVAL_S)
+        self._ready_since: float | None = None  # by the monotonic clock
+        self._files_hash = 0  # at the last start
 
-    def settle(self, *, is_ready: bool) -> None:
-        """A round is over; a paused node is not ready."""
-        now = self.host.clock.monotonic()
-        if not is_ready:
+    def after_round(self, _spec: NodeSpec, cycle: Cycle) -> None:
+        now = self._host.clock.monotonic()
+        if not cycle.is_ready:
             self._ready_since = None
             return
         if self._ready_since is None:
             self._ready_since = now
-        if now - self._ready_since < READY_S or now - self._taken_at < SHORTEST_S:
+        if now - self._ready_since < READY_S or not self._job.may_start:
             return
-        with contextlib.suppress(HostError):  # the next one comes
-            signs = hash(tuple(map(self.host.files.read, SIGNS)))
-            if signs != self._signs or now - self._taken_at >= LONGEST_S:
-                self._signs = signs
-                self._taken_at = now
-                TAKE.apply(self.host)
+        files_hash = hash(tuple(map(self._host.files.read, WATCHED_FILES)))
+        is_due = files_hash != self._files_hash or self._job.since_start_s >= MAX_INTERVAL_S
+        if is_due and self._job.start():
+            self._files_hash = files_hash

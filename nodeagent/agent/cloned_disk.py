@@ -22,14 +22,13 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.converge import pause
-from nodeagent.converge.changes import KEEP_MODE, Keep, WriteFile
+from nodeagent.converge.changes import KEEP_MODE, MoveFile, WriteFile
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import metadata
-from nodeagent.spec.spec import Spec
-from nodeagent.steps.node import data_disks, identity
+from nodeagent.spec.spec import NodeSpec, Spec
+from nodeagent.steps.node import data_disks, identity, node_spec
 from nodeagent.steps.node.identity import Record
 from nodeagent.steps.swarm import mode
 
@@ -53,12 +52,12 @@ _IN_STATE = (  # below paths.STATE
     paths.ENGINE_SIGNED,
     paths.PAUSED,  # whoever paused the original meant that one
     paths.TIMELINE,
-    paths.PICTURES,
+    paths.SNAPSHOTS,
     paths.RESTORING,
     paths.UPDATES,
-    paths.UPDATE_TURN,
-    paths.UPDATE_ASKED,
-    paths.WENT_DOWN,
+    paths.UPDATE_SLOT,
+    paths.UPDATE_REQUESTED,
+    paths.DRAINED_AT_SHUTDOWN,
     paths.ADOPTED,
 )
 _IN_DATA_ROOT = ("swarm", "engine-id")  # of the Engine
@@ -73,13 +72,13 @@ class BootState:
 
     machine: identity.IdentityState
     data_root: Path  # the Engine's
-    moves: tuple[Keep, ...]  # what puts its state aside, if the disk was copied
+    moves: tuple[MoveFile, ...]  # what puts its state aside, if the disk was copied
     swarm: str | None  # the Engine's docker-state.json; None: it is in no native Swarm
     is_manager: bool  # of that Swarm
     disk_trouble: Plan | None = None  # why the Engine's data may not be here
 
 
-def observe(spec: Spec, host: Host) -> BootState:
+def observe(spec: NodeSpec, host: Host) -> BootState:
     """Look at the machine, and at what would be moved if its disk was copied."""
     data_root = mode.data_root(host)
     possible_moves = _moves(data_root, _next_number(host))
@@ -96,24 +95,24 @@ def observe(spec: Spec, host: Host) -> BootState:
 
 def _next_number(host: Host) -> str:
     """Return a number that nothing was put aside under."""
-    names = host.files.names(paths.ASIDE)
+    names = host.files.names(paths.QUARANTINE)
     used_numbers = [int(name) for name in names if name.isdigit()]
     return str(max(used_numbers, default=0) + 1)
 
 
-def _moves(data_root: Path, number: str) -> Iterator[Keep]:
+def _moves(data_root: Path, number: str) -> Iterator[MoveFile]:
     """Yield a move for each path that there may be; `number` tells this copy from earlier ones."""
-    aside = paths.ASIDE / number
+    aside = paths.QUARANTINE / number
     for path in _IN_STATE:
-        yield Keep(path, aside / path.relative_to(paths.STATE))
+        yield MoveFile(path, aside / path.relative_to(paths.STATE))
     for name in _IN_DATA_ROOT:
-        yield Keep(data_root / name, data_root / BESIDE / number / name)
+        yield MoveFile(data_root / name, data_root / BESIDE / number / name)
     for path in _IN_ETC:
-        yield Keep(path, path.parent / BESIDE / number / path.name)
-    yield Keep(paths.IDENTITY, aside / paths.IDENTITY.name)
+        yield MoveFile(path, path.parent / BESIDE / number / path.name)
+    yield MoveFile(paths.IDENTITY, aside / paths.IDENTITY.name)
 
 
-def diff(spec: Spec, state: BootState) -> Plan:
+def diff(spec: NodeSpec, state: BootState) -> Plan:
     """Put a copied disk's state aside, or follow a worker that has another address."""
     machine = state.machine
     try:
@@ -153,12 +152,13 @@ def _follow_address(state: BootState, old_address: str) -> Plan:
 STEP = Step("before-daemons", requires=(), observe=observe, diff=diff)
 
 
-def prepare(spec: Spec, host: Host) -> None:
+def prepare(written: Spec, host: Host) -> None:
     """Do all of it; raises HostError when it could not be done.
 
     A paused node is left as it is, unless the pause came with another machine's disk. This never
     takes the agent's lock: the agent may be the one who waits for this.
     """
+    spec = NodeSpec(written)  # only its address is needed here, and only if it can be had
     paused = pause.read(host.files)
     if paused:
         machine = identity.look(spec, host)
@@ -166,9 +166,9 @@ def prepare(spec: Spec, host: Host) -> None:
             log.warning("%s: nothing is checked", paused)
             return
     with contextlib.suppress(HostError, SpecError):  # whose disk this is can be told without
-        spec = metadata.settle(spec, host)
+        spec = NodeSpec(node_spec.with_address(spec, host))
     cycle = run_cycle(spec, host, (STEP,), progress=lambda _result: None)
     [result] = cycle.results
     if result.state != "done":
-        raise HostError("make ready", "this machine's daemons", result.sentence)
-    log.info("%s", result.sentence)
+        raise HostError("make ready", "this machine's daemons", result.message)
+    log.info("%s", result.message)

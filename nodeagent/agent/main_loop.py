@@ -2,8 +2,8 @@
 
 `Loop.run` is the whole of it. Each round reads the spec again, runs one cycle over all steps
 (`converge/cycle.py`), and tells systemd, the status file, Prometheus and Consul what came of it.
-How long it then sleeps depends on how the node stands; `watch` ends the sleep when another thread
-has seen something move. The verbs `apply` and `leave` run the same loop, until the node is ready.
+How long it then sleeps depends on how the node stands; a thread of `watchers.py` ends the
+sleep when something has happened. The verbs `apply` and `leave` run the same loop, until the node is ready.
 
 systemd's watchdog (`WatchdogSec=60`) is fed only from this loop and what it calls, where every call
 to the outside has a time-out. So a loop that hangs is killed and started again.
@@ -11,39 +11,32 @@ to the outside has a time-out. So a loop that hangs is killed and started again.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import random
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.agent import metrics
-from nodeagent.agent.baseline_timer import Pictures
-from nodeagent.agent.rate_limit import Pace
+from nodeagent.agent import watchers
+from nodeagent.agent.health_reports import HealthReports
+from nodeagent.agent.rate_limit import RateLimit
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.timeline import Timeline
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import Apply, Cycle, StepResult, run_cycle
-from nodeagent.converge.plan import Step
+from nodeagent.converge.plan import AnyStep
 from nodeagent.errors import HostError, SpecError
-from nodeagent.features.backups.timer import Backups
-from nodeagent.machine.model import Callback, Health, service_id
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
-from nodeagent.spec.spec import Spec
-from nodeagent.steps.classic import membership
-from nodeagent.steps.consul import consul_runtime, node_registration
+from nodeagent.spec.spec import NodeSpec, Spec
+from nodeagent.steps.node import node_spec
 from nodeagent.steps.node.identity import former_name, recorded_role
-from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
 
 SETTLED_S = 30.0  # between rounds when everything is right; events come sooner
-REPORT_S = SETTLED_S / 2  # after which Consul and Prometheus are told the same again
-STUCK_S = 120.0  # after so long with the same trouble, and then as often, diagnose is asked
+STUCK_S = 120.0  # after so long with the same message, and then as often, diagnose is asked
 FEED_S = 10.0  # between feedings of the watchdog, which allows 60 s
 RESUMED_S = 1.0  # until a paused node notices that it is to go on
 
@@ -56,19 +49,8 @@ LONGEST_S = 5.0
 ROUNDS = 3
 
 
-@dataclass
-class _Report:
-    """What somebody was told last, and when.
-
-    It is told again when there is news, and else every REPORT_S: its age says whether the agent
-    runs.
-    """
-
-    content: object = None
-    told_at: float = 0.0  # by the monotonic clock
-
-    def is_due(self, content: object, now: float) -> bool:
-        return content != self.content or now - self.told_at > REPORT_S
+#: Is called after each round, with the last valid spec. A HostError is logged, and stops nothing.
+AfterRound = Callable[[NodeSpec, Cycle], None]
 
 
 @dataclass(frozen=True)
@@ -80,10 +62,10 @@ class _KnownCycle:
     """
 
     expires: float = 0.0  # by the monotonic clock
-    spec: Spec | None = None
+    spec: NodeSpec | None = None
     cycle: Cycle = Cycle(())
 
-    def results(self, spec: Spec, now: float) -> dict[str, StepResult]:
+    def results(self, spec: NodeSpec, now: float) -> dict[str, StepResult]:
         """Return the results that still hold; none after any change, to the spec or the node."""
         if now >= self.expires or spec != self.spec:
             return {}
@@ -98,26 +80,27 @@ class Loop:
     """Converges this node, again and again."""
 
     host: Host
-    steps: Sequence[Step]
+    steps: Sequence[AnyStep]
     status: StatusFile
     spec_path: Path
-    apply: Apply | None = None  # makes each change; None: cycle.make
-    turn: Step | None = None  # comes before the others when the node gets another role or name
+    apply: Apply | None = None  # makes each change; None: `apply_change`
+    role_step: AnyStep | None = (
+        None  # comes before the others when the node gets another role or name
+    )
     jitter: Callable[[float, float], float] = random.uniform  # keeps nodes from acting in step
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None
-    pictures: Pictures | None = None
-    backups: Backups | None = None
-    followers: Sequence[Callable[[Spec], None]] = ()  # each gets the present spec, each round
+    after_round: Sequence[AfterRound] = ()
     changes_made: int = 0
     _diagnosed_at: float = field(default=float("-inf"), init=False)  # by the monotonic clock
-    _told_consul: _Report = field(default_factory=_Report, init=False)
-    _told_prometheus: _Report = field(default_factory=_Report, init=False)
-    _spec: Spec | None = field(default=None, init=False)  # of the last round that could read it
-    _engine_health: Health = field(default="critical", init=False)  # as Consul was told last
+    _reports: HealthReports = field(init=False)
+    _spec: NodeSpec | None = field(default=None, init=False)  # of the last round that could read it
     _known: _KnownCycle = field(default=_KnownCycle(), init=False)
     _round_s: float = field(default=0.0, init=False)  # what the next round is likely to take
-    _pace: Pace = field(default_factory=Pace, init=False)
+    _rate_limit: RateLimit = field(default_factory=RateLimit, init=False)
+
+    def __post_init__(self) -> None:
+        self._reports = HealthReports(self.host)
 
     def run(self, until: Callable[[Cycle], bool], deadline_s: float | None = None) -> Cycle:
         """Cycle until `until` says so, or until `deadline_s` has passed; return the last cycle.
@@ -131,9 +114,9 @@ class Loop:
         deadline = float("inf")
         if deadline_s is not None:
             deadline = clock.monotonic() + deadline_s
-        trouble = ""
-        trouble_began = clock.monotonic()
-        has_news = False
+        last_message = ""
+        unchanged_since = clock.monotonic()
+        was_woken = False
         while True:
             if self.timeline:
                 self.timeline.begin()
@@ -141,24 +124,22 @@ class Loop:
             cycle = self._cycle()
             self.changes_made += cycle.made_changes
             if cycle.made_changes and cycle.is_ready:  # what is pending has just got further
-                trouble_began = clock.monotonic()
-            if cycle.trouble != trouble:
-                trouble = cycle.trouble
-                trouble_began = clock.monotonic()
-                log.info("%s", cycle.sentence)
-            trouble_s = clock.monotonic() - trouble_began
-            self._report(cycle, trouble_s)
+                unchanged_since = clock.monotonic()
+            if cycle.stable_message != last_message:
+                last_message = cycle.stable_message
+                unchanged_since = clock.monotonic()
+                log.info("%s", cycle.message)
+            unchanged_s = clock.monotonic() - unchanged_since
+            self._report(cycle, unchanged_s)
             now = clock.monotonic()
-            if has_news:
-                self._pace.count(round_began, now)
+            if was_woken:
+                self._rate_limit.count(round_began, now)
             if until(cycle) or now >= deadline:
                 return cycle
-            pause_s = self._pause_s(cycle, now - trouble_began)
+            pause_s = self._pause_s(cycle, now - unchanged_since)
             pause_s = min(pause_s, deadline - now)
-            step_names = [result.name for result in cycle.results]
-            has_leader = cycle.is_ready and "quorum" in step_names
-            has_news = self._sleep(pause_s, has_leader=has_leader, is_paused=bool(cycle.paused))
-            if has_news:  # it may concern any step, also one that was done a moment ago
+            was_woken = self._sleep(pause_s, cycle)
+            if was_woken:  # it may concern any step, also one that was done a moment ago
                 self._known = _KnownCycle()
 
     def _announce(self, spec: Spec) -> None:
@@ -171,35 +152,35 @@ class Loop:
         self.status.write()
         self.host.systemd.notify(READY="1")
 
-    def _report(self, cycle: Cycle, trouble_s: float) -> None:
+    def _report(self, cycle: Cycle, unchanged_s: float) -> None:
         """Tell how the node stands after a round; Consul was told while the round had its lock."""
-        cause = self._cause(cycle, trouble_s)
+        cause = self._cause(cycle, unchanged_s)
         self.status.settle(cycle, cause)
-        self._tell_prometheus()
-        for follow in self.followers:
-            if self._spec is not None:
-                follow(self._spec)
-        sentence = f"{cycle.sentence}; {cause}" if cause else cycle.sentence
+        self._reports.write_metrics(self.status)
+        sentence = f"{cycle.message}; {cause}" if cause else cycle.message
         self.host.systemd.notify(STATUS=sentence, WATCHDOG="1")
         if self.timeline:
             self.timeline.settle(cycle)
-        if self.pictures:
-            self.pictures.settle(is_ready=cycle.is_ready and not cycle.paused)
-        if self.backups and self._spec and cycle.is_ready:
-            self.backups.settle(self._spec, is_paused=bool(cycle.paused))
+        if self._spec is None:
+            return
+        for callback in self.after_round:
+            try:
+                callback(self._spec, cycle)
+            except HostError as error:
+                log.debug("%s", error)
 
-    def _pause_s(self, cycle: Cycle, trouble_s: float) -> float:
+    def _pause_s(self, cycle: Cycle, unchanged_s: float) -> float:
         pause_s = SETTLED_S
         if cycle.is_pending and not cycle.paused:
-            pause_s = _retry_s(trouble_s, self._round_s)
+            pause_s = _retry_s(unchanged_s, self._round_s)
         return pause_s * self.jitter(0.8, 1.2)
 
-    def _cause(self, cycle: Cycle, trouble_s: float) -> str:
+    def _cause(self, cycle: Cycle, unchanged_s: float) -> str:
         """Return what `diagnose` says of a node that gets no further; "" for any other.
 
         It is asked again after STUCK_S, for it starts a program each time.
         """
-        is_stuck = not cycle.is_ready and not cycle.paused and trouble_s >= STUCK_S
+        is_stuck = not cycle.is_ready and not cycle.paused and unchanged_s >= STUCK_S
         if self.diagnose is None or not is_stuck:
             self._diagnosed_at = float("-inf")
             return ""
@@ -219,14 +200,13 @@ class Loop:
         What keeps it from that is told as a step of its own: `spec` or `lock`.
         """
         try:
-            paused = pause.sentence(self.host.files)
-            loaded_spec = spec_module.load(self.spec_path, Spec)
-            spec = consul_runtime.settle(loaded_spec, self.host)
+            paused = pause.describe(self.host.files)
+            spec = node_spec.load(self.host, self.spec_path)
             self._spec = spec
         except SpecError as error:
-            obstacle = StepResult("spec", "blocked", error.sentence)
+            obstacle = StepResult("spec", "blocked", error.message)
             cycle = Cycle((obstacle,), paused)
-            self._tell_consul(cycle)
+            self._reports.update_consul(cycle)
             return cycle
         except HostError as error:
             obstacle = StepResult("spec", "failing", str(error))
@@ -235,43 +215,47 @@ class Loop:
             with self.host.files.try_lock(paths.LOCK) as is_ours:
                 if not is_ours:
                     sentence = "another nodeagent to finish its round on this machine"
-                    obstacle = StepResult("lock", "waiting", sentence)
+                    obstacle = StepResult(
+                        "lock", "waiting", sentence, code="locked-by-other-process"
+                    )
                     return Cycle((obstacle,), paused)
                 cycle = self._cycle_under_lock(spec)
-                self._tell_consul(cycle)
+                self._reports.update_consul(cycle)
                 return cycle
         except HostError as error:
             obstacle = StepResult("lock", "failing", str(error))
             return Cycle((obstacle,))
 
-    def _cycle_under_lock(self, spec: Spec) -> Cycle:
-        """Run one cycle of the kind that is due: paused, with a turn, or an ordinary one."""
+    def _cycle_under_lock(self, spec: NodeSpec) -> Cycle:
+        """Run one cycle of the kind that is due: paused, with a change of role, or an ordinary one."""
         # Read again: from now on, whoever begins a pause waits for this round to end.
-        paused = pause.sentence(self.host.files)
+        paused = pause.describe(self.host.files)
         if paused:
             return run_cycle(spec, self.host, self.steps, self._progress, paused=paused)
         identity_record = self.host.files.read(paths.IDENTITY)
         role = recorded_role(identity_record) or spec.role
         has_new_role = role != spec.role
-        if self.turn is not None and (has_new_role or former_name(spec, self.host)):
+        if self.role_step is not None and (has_new_role or former_name(spec, self.host)):
             spec_in_old_role = replace(spec, role=role)
-            return self._cycle_with_turn(self.turn, spec, spec_in_old_role)
+            return self._cycle_with_role_change(self.role_step, spec, spec_in_old_role)
         return self._cycle_in_role(spec)
 
-    def _cycle_with_turn(self, turn: Step, new_spec: Spec, old_spec: Spec) -> Cycle:
+    def _cycle_with_role_change(
+        self, role_step: AnyStep, new_spec: NodeSpec, old_spec: NodeSpec
+    ) -> Cycle:
         """Take up a new role or name before anything else.
 
         Nothing else is done while that waits or fails. Where it is blocked, the node goes on in the
         role that it has.
         """
-        turned = self._run_steps(new_spec, (turn,))
-        if not (turned.is_ready or turned.is_blocked):
-            return turned
-        spec = new_spec if turned.is_ready else old_spec
+        role_cycle = self._run_steps(new_spec, (role_step,))
+        if not (role_cycle.is_ready or role_cycle.is_blocked):
+            return role_cycle
+        spec = new_spec if role_cycle.is_ready else old_spec
         rest = self._run_steps(spec, self.steps)
-        return Cycle(turned.results + rest.results)
+        return Cycle(role_cycle.results + rest.results)
 
-    def _cycle_in_role(self, spec: Spec) -> Cycle:
+    def _cycle_in_role(self, spec: NodeSpec) -> Cycle:
         """Run one cycle, in which what was done a moment ago may be taken as known."""
         clock = self.host.clock
         began = clock.monotonic()
@@ -289,7 +273,10 @@ class Loop:
         return cycle
 
     def _run_steps(
-        self, spec: Spec, steps: Sequence[Step], known: Mapping[str, StepResult] | None = None
+        self,
+        spec: NodeSpec,
+        steps: Sequence[AnyStep],
+        known: Mapping[str, StepResult] | None = None,
     ) -> Cycle:
         """Run one cycle that may change the node."""
         return run_cycle(spec, self.host, steps, self._progress, self.apply, known)
@@ -299,149 +286,37 @@ class Loop:
         if self.timeline:
             self.timeline.note(result)
         if result.state == "changing":
-            self.host.systemd.notify(STATUS=f"{result.name}: {result.sentence}")
+            self.host.systemd.notify(STATUS=f"{result.name}: {result.message}")
 
-    def _tell_consul(self, cycle: Cycle) -> None:
-        """Set this node's and its Engine's health checks in Consul, if it can be reached.
-
-        Others read there how the node stands, and take a check that expires for a silent agent.
-        """
-        states = {result.name: result.state for result in cycle.results}
-        node_health = _node_health(cycle)
-        engine_health = self._engine_health  # stays as it was where nobody has looked
-        engine_state = states.get("engine", "held")
-        if engine_state in ("done", "due"):
-            engine_health = "passing"
-        elif engine_state != "held":
-            engine_health = "critical"
-        report = (node_health, engine_health, cycle.trouble)
-        now = self.host.clock.monotonic()
-        if not self._told_consul.is_due(report, now):
-            return
-        if states.get("consul") in ("waiting", "failing", "changing"):
-            return  # it is known to give no answer, and none is waited for
-        healths = (node_health, engine_health)
-        try:
-            registered = self.host.consul.services()
-            for name, health in zip(node_registration.VOUCHED, healths, strict=True):
-                service = service_id(name)
-                if service in registered:
-                    self.host.consul.vouch(service, health, cycle.sentence)
-        except HostError as error:
-            log.debug("%s", error)
-            return
-        self._told_consul = _Report(report, now)
-        self._engine_health = engine_health
-
-    def _tell_prometheus(self) -> None:
-        """Write the metrics, if this is the agent: the status file and they are its alone."""
-        if self.status.files is None:
-            return
-        now = self.host.clock.monotonic()
-        body = self.status.body
-        state = body["state"]
-        if not self._told_prometheus.is_due(state, now):
-            return
-        self._told_prometheus = _Report(state, now)
-        try:
-            metrics.publish(self.host, self.status.about, body)
-        except HostError as error:
-            log.debug("%s", error)
-
-    def _sleep(self, pause_s: float, *, has_leader: bool, is_paused: bool) -> bool:
+    def _sleep(self, pause_s: float, cycle: Cycle) -> bool:
         """Sleep until `pause_s` has passed, an event wakes, or Consul has lost the leader it had.
 
         `nodeagent resume` ends the sleep of a paused node, too. The watchdog is fed meanwhile.
         Returns whether there was an event.
         """
         clock = self.host.clock
-        has_news = False
+        is_paused = bool(cycle.paused)
+        was_woken = False
         end = clock.monotonic() + pause_s
         while (left_s := end - clock.monotonic()) > 0:
             self.host.systemd.notify(WATCHDOG="1")
             longest_s = RESUMED_S if is_paused else FEED_S
             if clock.wait(min(left_s, longest_s)):
-                has_news = True
+                was_woken = True
                 now = clock.monotonic()
-                end = min(end, now + self._pace.rest_s(now))
-            elif has_leader and not self._has_leader():
+                end = min(end, now + self._rate_limit.rest_s(now))
+            elif watchers.has_lost_leader(self.host, cycle):
                 break
             if is_paused and not self.host.files.exists(paths.PAUSED):
                 break
-        return has_news
-
-    def _has_leader(self) -> bool:
-        """Ask Consul. No event tells it: a blocking query waits on when its server is cut off."""
-        try:
-            return bool(self.host.consul.leader())
-        except HostError:
-            return False
+        return was_woken
 
 
 def _is_settled(result: StepResult) -> bool:
     return result.state == "done" and not result.is_pending
 
 
-def _node_health(cycle: Cycle) -> Health:
-    if cycle.is_ready:
-        return "passing"
-    if cycle.is_blocked and not cycle.paused:
-        return "critical"
-    return "warning"
-
-
 def _retry_s(waited_s: float, round_s: float) -> float:
     """Return the pause before the next round of a node that has waited for so long."""
     pause_s = max(SHORTEST_S, SHARE * waited_s, ROUNDS * round_s)
     return min(pause_s, LONGEST_S)
-
-
-def watch(
-    host: Host, spec: Spec, stop: threading.Event, on_consul_news: Callback
-) -> tuple[threading.Thread, ...]:
-    """Start threads that wake the loop, until `stop`, when something moves that it has to see to.
-
-    That is: the Engine or a container of ours has ended, a routing rule has gone, the cluster's
-    record in Consul has changed, a classic Swarm has another leader, or a new machine's packages
-    are installed. `on_consul_news` is called, too, after an outage of Consul.
-    """
-
-    wake = host.clock.wake
-
-    def on_engine() -> None:
-        host.systemd.watch(paths.ENGINE_UNIT, wake, stop)
-
-    def on_consul() -> None:
-        # A server has to see to everything below the cluster's prefix, a worker only to what
-        # concerns all workers. If it were woken by every other's keys, each node that joins would
-        # have all the others ask Consul.
-        keys = spec.key_prefix if spec.is_server else f"{spec.key_prefix}worker/"
-
-        def wake_all() -> None:
-            wake()
-            on_consul_news()
-
-        host.consul.watch(keys, wake_all, stop)
-
-    def on_primary() -> None:
-        is_classic = False
-        with contextlib.suppress(HostError):  # its program cannot be read: the slow timer is left
-            is_classic = mode.decide(spec, host).is_classic
-        if is_classic:
-            host.consul.watch(membership.LEADER, wake, stop)
-
-    def on_containers() -> None:
-        host.system_engine.watch(wake, stop)
-
-    def on_rules() -> None:
-        host.network.watch_rules(wake, stop)
-
-    def on_packages() -> None:
-        host.files.watch_lock(paths.PACKAGES_PENDING, wake)
-
-    threads = []
-    for watcher in (on_engine, on_consul, on_primary, on_containers, on_rules, on_packages):
-        thread = threading.Thread(target=watcher, name=watcher.__name__, daemon=True)
-        thread.start()
-        threads.append(thread)
-    return tuple(threads)

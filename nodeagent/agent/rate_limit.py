@@ -15,7 +15,7 @@ ROUNDS = 3
 
 
 @dataclass
-class Pace:
+class RateLimit:
     """Counts the time of the rounds that follow news; all times are by the monotonic clock."""
 
     _left_s: float = BURST_S  # that rounds may still take, one right after the other

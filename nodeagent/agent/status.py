@@ -78,12 +78,15 @@ class StatusFile:
                 "state": "held",
                 "sentence": "",
                 "fix": "",
+                "code": "",
                 "began_s": None,
                 "done_s": None,
             }
         self._node_state = {
             "state": "starting",
             "sentence": "starting",
+            "step": "",
+            "code": "",
             "paused": "",
             "ready_s": None,
             "diagnosis": "",
@@ -98,8 +101,9 @@ class StatusFile:
         if result.state == "done" and step["done_s"] is None:
             step["done_s"] = now_s
         step["state"] = result.state
-        step["sentence"] = result.sentence
+        step["sentence"] = result.message
         step["fix"] = result.fix
+        step["code"] = result.code
         self.write()
 
     def settle(self, cycle: Cycle, diagnosis: str = "") -> None:
@@ -109,9 +113,12 @@ class StatusFile:
         if state == "ready" and self._node_state["ready_s"] is None:
             self._node_state["ready_s"] = self._elapsed_s()
         self._update_transient_steps(cycle)
+        worst = cycle.worst_result
         self._node_state |= {
             "state": state,
-            "sentence": cycle.sentence,
+            "sentence": cycle.message,
+            "step": worst.name if worst else "",
+            "code": worst.code if worst else "",
             "paused": cycle.paused,
             "diagnosis": diagnosis,
         }
@@ -241,11 +248,12 @@ def _headline(status: Status) -> str:
     """
     paused = status.get("paused")
     sentence = str(status["sentence"]).removeprefix(f"{paused}; ")
-    short, _, rest = sentence.partition(": ")
-    step_name = short.rpartition(" at ")[2]
-    step = status["steps"].get(step_name)
-    if step and rest.startswith(step["sentence"]):
-        sentence = short
+    name = status.get("step")
+    step = status["steps"].get(name)
+    if step:  # it may have got further since the node's sentence was written
+        short = f"{step['state']} at {name}"
+        if sentence.startswith(f"{short}: {step['sentence']}"):
+            sentence = short
     return f"paused; {sentence}" if paused else sentence
 
 

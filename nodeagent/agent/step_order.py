@@ -4,7 +4,7 @@ Each cycle begins again at the top. A step runs once all those that it `requires
 have to stand above it. docs/how-it-works.md says in a line what each of them makes true.
 """
 
-from nodeagent.converge.plan import Step
+from nodeagent.converge.plan import AnyStep
 from nodeagent.features.disk import image_gc
 from nodeagent.features.drain import step as drain
 from nodeagent.features.ports import step as ports
@@ -20,7 +20,7 @@ from nodeagent.steps.node.wait_for_packages import after_packages
 from nodeagent.steps.swarm import manage_members, node_labels
 from nodeagent.steps.swarm import step as swarm
 
-STEPS: tuple[Step, ...] = (
+STEPS: tuple[AnyStep, ...] = (
     identity.STEP,
     deferred(kernel.STEP),
     secret_files.STEP,

@@ -14,13 +14,13 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any
 
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle, StepResult
 from nodeagent.errors import HostError
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.json_text import time_of
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files, Host
@@ -28,7 +28,7 @@ from nodeagent.machine.terminal_text import one_line
 
 SCHEMA_VERSION = 1
 KEPT_BOOTS = 5
-MOST_PHASES = 25  # of a step; the last one then takes the place of all that follow
+MAX_PHASES = 25  # of a step; the last one then takes the place of all that follow
 SHORT_CHANGE_S = 0.1  # a change that took less is counted as part of the next one
 SENTENCE_LENGTH = 160  # characters that are kept of a sentence
 LONG_SHARE = 0.01  # of a boot's time; the cluster is not told of phases that took less
@@ -39,7 +39,7 @@ class Phase:
     """What a step was at; times are in s since the boot began."""
 
     state: str  # of a StepResult; done: there was nothing to do
-    sentence: str
+    message: Annotated[str, records.Key("sentence")]
     began_s: float
     ended_s: float | None = None  # None: it was still so when the timeline was written
 
@@ -78,7 +78,7 @@ class Boot:
 def as_json(boots: Iterable[Boot]) -> dict[str, Any]:
     return {
         "schema_version": SCHEMA_VERSION,
-        "boots": [asdict(boot) for boot in boots],
+        "boots": [records.to_json(boot) for boot in boots],
     }
 
 
@@ -109,7 +109,7 @@ def _boot(data: dict[str, Any]) -> Boot:
 def _phase(data: dict[str, Any]) -> Phase:
     return Phase(
         state=_plain(data["state"]),
-        sentence=_plain(data["sentence"]),
+        message=_plain(data["sentence"]),
         began_s=time_of(data["began_s"]),
         ended_s=_time_or_none(data["ended_s"]),
     )
@@ -179,18 +179,18 @@ class Timeline:
         now_s = self._uptime_s()
         self._noted_s = now_s
 
-        sentence = result.sentence[:SENTENCE_LENGTH]
+        sentence = result.message[:SENTENCE_LENGTH]
         phases = self._boot.steps.setdefault(result.name, [])
         open_phase = _open_phase(phases)
         if open_phase is not None:
-            if open_phase.state == result.state and open_phase.sentence == sentence:
+            if open_phase.state == result.state and open_phase.message == sentence:
                 return
             phases[-1] = replace(open_phase, ended_s=now_s)
         if result.state == "held" or (result.state == "done" and phases):
             return  # the end of its last phase says so
 
         is_next_change = result.state == "changing" and _is_short_change(open_phase, now_s)
-        if is_next_change or len(phases) >= MOST_PHASES:
+        if is_next_change or len(phases) >= MAX_PHASES:
             began_s = phases.pop().began_s
         elif open_phase is not None:
             began_s = now_s
@@ -203,8 +203,8 @@ class Timeline:
         """A round is over: write down what is news, and tell the cluster once the node is ready."""
         if self._boot.ready_s is None:
             self._note_cycle(cycle)
-            if cycle.sentence != self._written_sentence and not _is_state_away(cycle):
-                self._written_sentence = cycle.sentence
+            if cycle.message != self._written_sentence and not _is_state_away(cycle):
+                self._written_sentence = cycle.message
                 self._write(is_ready=cycle.is_ready)
         if cycle.is_ready and not self._is_published:
             self._publish()

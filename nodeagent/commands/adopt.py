@@ -56,10 +56,10 @@ def run(arguments: argparse.Namespace) -> int:
         return _over_ssh(arguments)
     if arguments.options or arguments.as_found:
         need_root("adopt")
-        from nodeagent.machine.adapters.local_host import this_machine
+        from nodeagent.machine.adapters.local_host import local_host
         from nodeagent.operations.adoption.on_node import Autolock
 
-        _switch(Autolock.of(this_machine()), is_as_found=arguments.as_found)
+        _switch(Autolock.of(local_host()), is_as_found=arguments.as_found)
         return Exit.OK
     if arguments.spec_file is None or arguments.back:
         raise UsageError("name a cluster and a manager; or, for this machine, --spec node.yaml")
@@ -116,12 +116,12 @@ def _this_machine(arguments: argparse.Namespace) -> int:
     """Record the adoption, and install: the agent does the rest."""
     need_root("adopt")
     os.umask(0o022)  # as `install`
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.adoption import on_node
     from nodeagent.operations.provision import install
     from nodeagent.spec import spec
 
-    host = this_machine()
+    host = local_host()
     node = spec.load(arguments.spec_file, spec.Spec)
     adoption = on_node.adoption_of(node, host)
     _tell(
@@ -142,7 +142,8 @@ def _switch(lock: Autolock, *, is_as_found: bool) -> None:
     from nodeagent.operations.adoption import on_node
 
     def is_over(cycle: Cycle) -> bool:
-        was_locked = "state is locked" in cycle.sentence and bool(lock.key.reveal())
+        is_locked = any(result.code == "swarm-locked" for result in cycle.results)
+        was_locked = is_locked and bool(lock.key.reveal())
         lock.unlock()
         return cycle.is_ready or (cycle.is_blocked and not was_locked)
 

@@ -44,5 +44,5 @@ def run(arguments: argparse.Namespace) -> int:
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
     plural = "" if loop.changes_made == 1 else "s"
-    print(f"{last_cycle.sentence} ({loop.changes_made} change{plural} made)")
+    print(f"{last_cycle.message} ({loop.changes_made} change{plural} made)")
     return exit_code(last_cycle)

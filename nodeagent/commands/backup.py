@@ -7,7 +7,6 @@ import contextlib
 import json
 import sys
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -15,6 +14,7 @@ from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, HostError, RefusedError, UsageError
+from nodeagent.machine import records
 
 if TYPE_CHECKING:
     from nodeagent.features.backups.contents import Backup
@@ -63,13 +63,12 @@ def this_keeper() -> Keeper:
     need_root("backup")
     from nodeagent.features.backups.job import Keeper
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
-    from nodeagent.machine.adapters.local_host import this_machine
-    from nodeagent.machine.protocols import not_notifying
-    from nodeagent.spec import metadata, spec
+    from nodeagent.machine.adapters.local_host import local_host
+    from nodeagent.machine.protocols import without_sd_notify
+    from nodeagent.steps.node import node_spec
 
-    host = not_notifying(this_machine())
-    node_spec = metadata.known(spec.load(paths.SPEC, spec.Spec), host.files.read(paths.METADATA))
-    return Keeper(node_spec, host, LocalBackupTools())
+    host = without_sd_notify(local_host())
+    return Keeper(node_spec.load(host), host, LocalBackupTools())
 
 
 def _take_now() -> None:
@@ -98,7 +97,7 @@ def _list(*, is_json: bool) -> None:
 
     listed = listing.read(this_keeper())
     if is_json:
-        print(json.dumps({"schema_version": 1, **asdict(listed)}, indent=2))
+        print(json.dumps({"schema_version": 1, **records.to_json(listed)}, indent=2))
     else:
         say(listing.lines(listed))
 

@@ -25,11 +25,11 @@ def run_backup_here(_arguments: argparse.Namespace) -> int:
 
 
 def run_restore_here(_arguments: argparse.Namespace) -> int:
-    from nodeagent.converge.cycle import make
+    from nodeagent.converge.cycle import apply_change
     from nodeagent.features.backups.restore import Restorer
 
     keeper = this_keeper()
     if not keeper.spec.is_server:
         raise RefusedError("only servers restore a cluster: workers come back by themselves")
-    Restorer(keeper.host, keeper.tools, make).run(lambda: this_keeper().spec)
+    Restorer(keeper.host, keeper.tools, apply_change).run(lambda: this_keeper().spec)
     return Exit.OK

@@ -35,9 +35,9 @@ def run_before_engine(_arguments: argparse.Namespace) -> int:
     """Return 0 when the Engine may start; it is held for a minute at most."""
     need_root("before-engine")
     from nodeagent.agent import wait_for_cluster_store
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
 
-    wait_for_cluster_store.prepare(this_machine())
+    wait_for_cluster_store.prepare(local_host())
     return Exit.OK
 
 
@@ -45,9 +45,9 @@ def run_before_daemons(arguments: argparse.Namespace) -> int:
     """Return 0 when no other machine's state is in the daemons' way; else raises HostError."""
     need_root("before-daemons")
     from nodeagent.agent import cloned_disk
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.spec import spec
 
     node_spec = spec.load(arguments.spec, spec.Spec)
-    cloned_disk.prepare(node_spec, this_machine())
+    cloned_disk.prepare(node_spec, local_host())
     return Exit.OK

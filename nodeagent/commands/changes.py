@@ -112,7 +112,7 @@ def _remember_as_meant() -> int:
 
     verdict = keep(is_meant=True)
     if verdict is not None:
-        print(f"this node is not well: {diagnose.sentence(verdict)}")
+        print(f"this node is not well: {diagnose.message(verdict)}")
         return Exit.BLOCKED
     print("diagnose compares with this node as it is now")
     return Exit.OK
@@ -131,23 +131,23 @@ def _own_sketch(context: Context) -> str:
 def _take_back(context: Context, path: Path, since: float | None) -> str:
     from nodeagent.diagnose.baseline.revert_file import put_back
     from nodeagent.diagnose.facts import baseline_diff
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
 
     album = context.once(baseline_diff.kept_album)
     at = since or album.well_at
     if not at or not album.latest:
         raise HostError("find", "a picture of this node while it was well", NO_PICTURE)
-    return put_back(this_machine(), path, album.as_of(at), context.once(baseline_diff.picture_now))
+    return put_back(local_host(), path, album.as_of(at), context.once(baseline_diff.picture_now))
 
 
 def _show(context: Context, arguments: argparse.Namespace) -> None:
     from nodeagent.agent.status import columns
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.redaction import Redactor
     from nodeagent.operations import change_list
 
     if arguments.cluster:
-        nodes = change_list.of_cluster(context, this_machine(), arguments.since)
+        nodes = change_list.of_cluster(context, local_host(), arguments.since)
     else:
         nodes = [change_list.of_this_node(context, arguments.since)]
         if not nodes[0]["since"]:

@@ -14,11 +14,11 @@ from nodeagent.errors import Exit, HostError, NotRootError, UsageError
 if TYPE_CHECKING:
     from nodeagent.agent import main_loop, status
     from nodeagent.converge.cycle import Cycle
-    from nodeagent.converge.plan import Step
+    from nodeagent.converge.plan import AnyStep
     from nodeagent.machine.adapters.steps_socket import Tell
     from nodeagent.machine.model import JsonObject
     from nodeagent.machine.protocols import Host
-    from nodeagent.spec.spec import Spec
+    from nodeagent.spec.spec import NodeSpec
 
 
 def need_root(verb: str) -> None:
@@ -38,7 +38,7 @@ def need_spec_file(arguments: argparse.Namespace) -> None:
 def make_loop(
     arguments: argparse.Namespace,
     listener: status.Listener | None = None,
-    steps: Sequence[Step] | None = None,
+    steps: Sequence[AnyStep] | None = None,
 ) -> main_loop.Loop:
     """Return the agent's loop on this machine, ready to run.
 
@@ -46,18 +46,15 @@ def make_loop(
     `listener` is called with each news of the status. The status file is the running agent's, so
     only the verb `run` writes it.
     """
-    from nodeagent.agent import main_loop as daemon
-    from nodeagent.agent import status
+    from nodeagent.agent import main_loop, status
     from nodeagent.agent.step_order import STEPS
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.leave import leave_cluster
 
     need_spec_file(arguments)
-    turn = None
-    if not steps:
-        steps = STEPS
-        turn = leave_cluster.TURN
-    host = this_machine()
+    is_whole_node = not steps
+    steps = steps or STEPS
+    host = local_host()
     status_file = status.StatusFile(
         files=host.files if arguments.verb == "run" else None,
         clock=host.clock,
@@ -66,12 +63,13 @@ def make_loop(
         steps=[step.name for step in steps],
         listener=listener,
     )
-    return daemon.Loop(
-        host=host, steps=steps, status=status_file, spec_path=arguments.spec, turn=turn
-    )
+    loop = main_loop.Loop(host=host, steps=steps, status=status_file, spec_path=arguments.spec)
+    if is_whole_node:
+        loop.role_step = leave_cluster.ROLE_STEP
+    return loop
 
 
-def steps_now(spec: Spec, host: Host) -> Sequence[Step]:
+def steps_now(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     """Return a node's steps; or, where the spec gives it another role, the one that comes first."""
     from nodeagent.agent.step_order import STEPS
     from nodeagent.operations.leave import leave_cluster
@@ -80,7 +78,7 @@ def steps_now(spec: Spec, host: Host) -> Sequence[Step]:
     with contextlib.suppress(HostError):  # the step `identity` says what is wrong
         present_role = recorded_role(host.files.read(paths.IDENTITY))
         if present_role not in ("", spec.role):
-            return (leave_cluster.TURN,)
+            return (leave_cluster.ROLE_STEP,)
     return STEPS
 
 
@@ -110,33 +108,21 @@ def look_at_steps(tell: Tell) -> None:
     """
     from nodeagent.converge.changes import EnableUnit
     from nodeagent.converge.cycle import StepResult, run_cycle
-    from nodeagent.machine.adapters.local_host import this_machine
-    from nodeagent.machine.protocols import not_notifying
+    from nodeagent.machine.adapters.local_host import local_host
+    from nodeagent.machine.protocols import without_sd_notify
     from nodeagent.operations.provision import install
-    from nodeagent.spec import metadata, spec
-    from nodeagent.steps.consul import consul_runtime
+    from nodeagent.steps.node import node_spec
 
     def progress(result: StepResult) -> None:
-        row = {
-            "name": result.name,
-            "state": result.state,
-            "sentence": result.sentence,
-            "fix": result.fix,
-            "notice": result.notice,
-        }
-        tell(row)
+        tell(result.as_json())
 
-    host = not_notifying(this_machine())
+    host = without_sd_notify(local_host())
     # The check unit.agent says more of an agent that is not enabled.
     changes = [change for change in install.repairs(host) if change != EnableUnit(paths.AGENT_UNIT)]
     if changes:
         progress(StepResult("install", "due", str(changes[0]), "nodeagent install"))
-    loaded_spec = spec.load(paths.SPEC, spec.Spec)
-    node_spec = metadata.known(loaded_spec, host.files.read(paths.METADATA))
-    if metadata.needs_metadata(node_spec):
-        raise HostError("read", paths.METADATA, "the agent has not asked the provider yet")
-    node_spec = consul_runtime.choose(node_spec, host)
-    run_cycle(node_spec, host, steps_now(node_spec, host), progress, paused="diagnose is looking")
+    spec = node_spec.load(host, may_ask_provider=False)
+    run_cycle(spec, host, steps_now(spec, host), progress, paused="diagnose is looking")
 
 
 def is_final(cycle: Cycle) -> bool:

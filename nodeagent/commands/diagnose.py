@@ -20,7 +20,7 @@ from nodeagent import paths
 from nodeagent.commands.arguments import add_verb, seconds
 from nodeagent.commands.changes import add_like_option, read_sketch
 from nodeagent.errors import Exit, HostError, UsageError
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, systemd_run
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.findings import Facts, Verdict
@@ -158,7 +158,7 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
         took_s = time.monotonic() - began
         if verdict.outcome == "ok" or time.monotonic() >= deadline:
             return facts, verdict, took_s
-        sentence = diagnose.sentence(verdict)
+        sentence = diagnose.message(verdict)
         if sentence != last_sentence:
             print(sentence, file=sys.stderr, flush=True)
             last_sentence = sentence
@@ -227,10 +227,14 @@ def cause_of_trouble() -> str:
     """
     from nodeagent.machine.adapters import subprocesses
 
-    outside_sandbox = ("systemd-run", "--quiet", "--collect", "--wait", "--pipe")
-    time_limit = f"--property=RuntimeMaxSec={TROUBLE_S}"
     ask = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
-    command = (*outside_sandbox, time_limit, "/bin/sh", "-c", ask)
+    command = systemd_run.command_line(
+        "/bin/sh",
+        "-c",
+        ask,
+        options=("--wait", "--pipe"),
+        properties=(f"RuntimeMaxSec={TROUBLE_S}",),
+    )
     try:
         answer = subprocesses.run(*command, timeout_s=TROUBLE_S)
         verdict = json_text.parse(answer)["verdict"]

@@ -53,25 +53,25 @@ def run(arguments: argparse.Namespace) -> int:
     answer = drainer.follow(request, say)
     node = drainer.node
     if answer.state == "done":
-        say(f"{answer.sentence}; to end that: sudo nodeagent drain --back {node}")
+        say(f"{answer.message}; to end that: sudo nodeagent drain --back {node}")
         return Exit.OK
     if answer.state == "stopped":
         drainer.take_back()
-        say(f"{node} keeps its tasks: {answer.sentence}")
+        say(f"{node} keeps its tasks: {answer.message}")
         say(f"correct that; or: sudo nodeagent drain --force {node}")
         return Exit.BLOCKED
-    say(f"{answer.sentence}; it goes on, unless: sudo nodeagent drain --back {node}")
+    say(f"{answer.message}; it goes on, unless: sudo nodeagent drain --back {node}")
     return Exit.WAITING
 
 
 def drainer_of(node: str | None = None) -> Drainer:
     """Return what speaks for a node, or for this one."""
     from nodeagent.features.drain.drain_client import Drainer
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.model import short_name
     from nodeagent.spec import spec
 
-    host = this_machine()
+    host = local_host()
     name = short_name(node) if node else host.network.hostname()
     return Drainer(spec.load(paths.SPEC, spec.Spec), host, name)
 

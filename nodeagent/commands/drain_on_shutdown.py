@@ -37,7 +37,7 @@ def run(arguments: argparse.Namespace) -> int:
     why = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
     request = drain_client.announce(drainer, why, notice.deadline)
     if request is not None:
-        say(drainer.follow(request, say).sentence)
+        say(drainer.follow(request, say).message)
     return Exit.OK
 
 

@@ -59,12 +59,12 @@ def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
     need_root("bake")
     from nodeagent.commands import spec_argument
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import machine_image
     from nodeagent.spec import spec
 
     cluster = spec_argument.load(arguments.cluster, spec.Cluster)
-    machine_image.bake(cluster, this_machine())
+    machine_image.bake(cluster, local_host())
     return Exit.OK
 
 
@@ -74,10 +74,10 @@ def run_seal(arguments: argparse.Namespace) -> int:
     Raises RefusedError where a node or the last copy of a key would be lost, unless `--force`.
     """
     need_root("seal")
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import machine_image
 
-    machine_image.seal(this_machine(), force=arguments.force)
+    machine_image.seal(local_host(), force=arguments.force)
     print("sealed: power it off and make the image; if it boots before, seal it again")
     return Exit.OK
 
@@ -88,10 +88,10 @@ def run_verify(arguments: argparse.Namespace) -> int:
     An image that is mounted at `--root` is only read: none of its programs is run.
     """
     need_root("verify-image")
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import machine_image
 
-    host = this_machine()
+    host = local_host()
     root = arguments.root
     if root is not None:
         host.files.enter(root)

@@ -44,11 +44,11 @@ def run(arguments: argparse.Namespace) -> int:
     # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody
     # has to be able to read the program.
     os.umask(0o022)
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import install
 
     install.install(
-        this_machine(),
+        local_host(),
         arguments.spec_file,
         arguments.secrets_file,
         start=not arguments.no_start,

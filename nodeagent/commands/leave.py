@@ -52,5 +52,5 @@ def run(arguments: argparse.Namespace) -> int:
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:
-        print(last_cycle.sentence)
+        print(last_cycle.message)
     return exit_code(last_cycle)

@@ -38,11 +38,11 @@ def run_pause(arguments: argparse.Namespace) -> int:
     """
     need_root("pause")
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
 
     user = os.environ.get("SUDO_USER", "root")
     reason = " ".join(arguments.reason)
-    begun_pause = pause.begin(this_machine(), user, reason)
+    begun_pause = pause.begin(local_host(), user, reason)
     print(
         f"{begun_pause}: the agent watches and reports, and changes nothing; sudo nodeagent resume"
     )
@@ -53,9 +53,9 @@ def run_resume(_arguments: argparse.Namespace) -> int:
     """Return 0, also when the node was not paused."""
     need_root("resume")
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
 
-    files = this_machine().files
+    files = local_host().files
     ended_pause = pause.read(files)
     files.remove(paths.PAUSED)
     if ended_pause is None:

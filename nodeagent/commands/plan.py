@@ -44,7 +44,7 @@ def run(arguments: argparse.Namespace) -> int:
     rows = _ask_steps(arguments.spec)
     paused = ""
     with contextlib.suppress(HostError):  # the step `identity` reads the same directory, and fails
-        paused = pause.sentence(LocalFiles())
+        paused = pause.describe(LocalFiles())
 
     if arguments.json:
         print(json.dumps(status.plan_json(rows, paused), indent=2))
@@ -75,14 +75,11 @@ def look_ahead(tell: Tell, spec_path: Path = paths.SPEC) -> None:
     """Tell what each step would do, in this process, which can be the agent's."""
     from nodeagent.agent.status import plan_row
     from nodeagent.converge import cycle
-    from nodeagent.machine.adapters.local_host import this_machine
-    from nodeagent.machine.protocols import not_notifying
-    from nodeagent.spec import spec
-    from nodeagent.steps.consul import consul_runtime
+    from nodeagent.machine.adapters.local_host import local_host
+    from nodeagent.machine.protocols import without_sd_notify
+    from nodeagent.steps.node import node_spec
 
-    host = not_notifying(this_machine())
-    loaded_spec = spec.load(spec_path, spec.Spec)
-    node_spec = consul_runtime.settle(loaded_spec, host)
-    steps = steps_now(node_spec, host)
-    for preview in cycle.preview(node_spec, host, steps):
+    host = without_sd_notify(local_host())
+    spec = node_spec.load(host, spec_path)
+    for preview in cycle.preview(spec, host, steps_now(spec, host)):
         tell(plan_row(preview))

@@ -1,4 +1,4 @@
-"""The verb `picture`, which the agent runs (agent/baseline_timer.py). Nobody has to type it."""
+"""The verb `record-baseline`, which the agent runs (agent/baseline_timer.py). Nobody has to type it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ AGAIN_S = 0.2
 
 
 def add_to(verbs: Any) -> None:
-    add_verb(verbs, "picture", run, example="sudo nodeagent picture")
+    add_verb(verbs, "record-baseline", run, example="sudo nodeagent record-baseline")
 
 
 def run(_arguments: argparse.Namespace) -> int:
     """Return 0, whether the node is well or not."""
-    need_root("picture")
+    need_root("record-baseline")
     _compile_what_is_left()
     keep(is_meant=False)
     return Exit.OK
@@ -33,12 +33,12 @@ def run(_arguments: argparse.Namespace) -> int:
 
 def _compile_what_is_left() -> None:
     """After a power cut at the first boot, or with a newer Python: the agent cannot do it."""
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision.install import running_program
 
     program = running_program()
     if program.is_self_contained:
-        this_machine().files.compile(program.source)
+        local_host().files.compile(program.source)
 
 
 def make_context(**comparison: Any) -> Context:
@@ -57,18 +57,18 @@ def keep(*, is_meant: bool) -> Verdict | None:
     If the node `is_meant` to be as it is, nothing is missed that worked before. Raises HostError.
     """
     from nodeagent.diagnose.baseline import record_baseline
-    from nodeagent.machine.adapters.local_host import this_machine
-    from nodeagent.machine.protocols import not_notifying
+    from nodeagent.machine.adapters.local_host import local_host
+    from nodeagent.machine.protocols import without_sd_notify
 
-    host = not_notifying(this_machine())
+    host = without_sd_notify(local_host())
     if not host.files.exists(paths.IDENTITY):
         raise HostError("keep", "a picture", "this machine is no node yet")
     deadline = host.clock.monotonic() + LOCK_S
     while host.clock.monotonic() < deadline:
-        with host.files.try_lock(paths.PICTURES_LOCK) as is_ours:
+        with host.files.try_lock(paths.SNAPSHOTS_LOCK) as is_ours:
             if is_ours:
                 context = make_context(is_forgetful=is_meant, tries_all=True)
                 verdict = record_baseline.remember(context, host)
                 return None if verdict is None or record_baseline.is_well(verdict) else verdict
         host.clock.wait(AGAIN_S)
-    raise HostError("keep", "a picture", f"another nodeagent holds {paths.PICTURES_LOCK}")
+    raise HostError("keep", "a picture", f"another nodeagent holds {paths.SNAPSHOTS_LOCK}")

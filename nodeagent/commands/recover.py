@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import need_root
 from nodeagent.errors import Exit, UsageError
@@ -48,19 +47,17 @@ def run(arguments: argparse.Namespace) -> int:
     """
     need_root("recover")
     from nodeagent.converge import cycle, pause
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.recover import lost_quorum
-    from nodeagent.spec import spec
-    from nodeagent.steps.consul import consul_runtime
+    from nodeagent.steps.node import node_spec
 
     if arguments.rejoin and arguments.gone:
         raise UsageError(
             "--rejoin is for servers that survived, and --gone for the server that recovers first"
         )
-    host = this_machine()
-    loaded_spec = spec.load(paths.SPEC, spec.Spec)
-    node_spec = consul_runtime.settle(loaded_spec, host)
-    if not node_spec.is_server:
+    host = local_host()
+    spec = node_spec.load(host)
+    if not spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
     copies = lost_quorum.cold(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
@@ -71,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     if arguments.yes:
         pause.refuse_if_paused(host.files)
-        lost_quorum.recover(node_spec, host, request, say, cycle.make)
+        lost_quorum.recover(spec, host, request, say, cycle.apply_change)
     else:
-        lost_quorum.show(node_spec, host, request, say)
+        lost_quorum.show(spec, host, request, say)
     return Exit.OK

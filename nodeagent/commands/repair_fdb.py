@@ -1,4 +1,4 @@
-"""The verb `mend-rows`, which the agent runs (features/overlay_fdb/timer.py). Nobody has to type it."""
+"""The verb `repair-fdb`, which the agent runs (features/overlay_fdb/timer.py). Nobody has to type it."""
 
 from __future__ import annotations
 
@@ -11,15 +11,12 @@ from nodeagent.errors import Exit
 
 
 def add_to(verbs: Any) -> None:
-    add_verb(verbs, "mend-rows", run, example="sudo nodeagent mend-rows")
+    add_verb(verbs, "repair-fdb", run, example="sudo nodeagent repair-fdb")
 
 
 def run(_arguments: argparse.Namespace) -> int:
     """Go on until it is ended; return 0 when the node is paused."""
-    need_root("mend-rows")
-    from nodeagent.machine.adapters import openssl
-
-    openssl.leave_out()  # before anything imports it
+    need_root("repair-fdb")
     from nodeagent.features.overlay_fdb.repair import RowMender
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles

@@ -43,11 +43,11 @@ def run(arguments: argparse.Namespace) -> int:
     """
     need_root("reset")
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations import reset
     from nodeagent.operations.adoption.on_node import Autolock
 
-    host = this_machine()
+    host = local_host()
     pause.refuse_if_paused(host.files)
     lock = Autolock(host)
     if reset.is_adopted(host):
@@ -61,5 +61,5 @@ def run(arguments: argparse.Namespace) -> int:
         reset.check(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
         cycle = reset.reset(host, lambda _result: lock.unlock())
     for result in cycle.results:
-        print(f"{result.name}: {result.sentence}")
+        print(f"{result.name}: {result.message}")
     return exit_code(cycle)

@@ -63,10 +63,10 @@ def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
     from nodeagent.features.services.ingress_services import Publisher
     from nodeagent.features.services.registrar import Registrar
     from nodeagent.machine.adapters.container_watcher import EngineFiles, healthy_containers
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.steps.swarm import mode
 
-    host = this_machine()
+    host = local_host()
 
     def ask_healthy() -> frozenset[str] | None:
         try:
@@ -76,7 +76,7 @@ def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
         return healthy_containers() if is_up else None
 
     containers = EngineFiles(partial(mode.data_root, host), ask_healthy)
-    return Registrar(host, containers), Publisher(this_machine(), containers, wake)
+    return Registrar(host, containers), Publisher(local_host(), containers, wake)
 
 
 def _dns_relay(files: Files) -> Relay:
@@ -115,9 +115,9 @@ def _load_spec(arguments: argparse.Namespace) -> Spec:
     try:
         return spec.load(arguments.spec, spec.Spec)
     except SpecError as error:
-        from nodeagent.machine.adapters.local_host import this_machine
+        from nodeagent.machine.adapters.local_host import local_host
 
-        this_machine().systemd.notify(STATUS=f"blocked: {error.sentence}")
+        local_host().systemd.notify(STATUS=f"blocked: {error.message}")
         raise
 
 
@@ -129,19 +129,18 @@ def run(arguments: argparse.Namespace) -> int:
     """
     need_root("run")
     gc.disable()  # what is imported stays, and to search it for garbage takes a tenth of the time
-    from nodeagent.machine.adapters import openssl, prefetch
+    from nodeagent.machine.adapters import prefetch
 
-    openssl.leave_out()  # before anything imports it
     node_spec = _load_spec(arguments)  # first: an image boots without one, beside cloud-init
     prefetch.ask()
-    from nodeagent.agent import artifact_server, baseline_timer, main_loop, timeline
-    from nodeagent.features.backups import timer
+    from nodeagent.agent import artifact_server, baseline_timer, timeline, watchers
+    from nodeagent.features.backups.timer import BackupTimer
     from nodeagent.features.drain import on_shutdown
-    from nodeagent.features.overlay_fdb import timer as rows
+    from nodeagent.features.overlay_fdb.timer import FdbRepairTimer
     from nodeagent.features.ports.knocking import PortKnocks
     from nodeagent.features.services import external_dns
     from nodeagent.machine.adapters import steps_socket
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.adapters.termination_notices import Notices
     from nodeagent.steps.records.kv_keys import Keys
 
@@ -154,29 +153,30 @@ def run(arguments: argparse.Namespace) -> int:
         keys = Keys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)
-        loop.pictures = baseline_timer.Pictures(host)
-        loop.backups = timer.Backups(host)
-        files_for_others = artifact_server.Sharing(host.files, file_server)
+        files_for_others = artifact_server.ArtifactServer(host.files, file_server)
         port_knocks = PortKnocks(host)
         port_knocks.follow(node_spec)  # the first round needs the servers already
         registrar, publisher = _discovery(host.clock.wake)
-        going_down = on_shutdown.Farewell(this_machine(), Notices().ask)
+        going_down = on_shutdown.ShutdownDrain(local_host(), Notices().ask)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
         def run_beside() -> None:
             for run_one in (registrar.run, publisher.run, going_down.run):
                 threading.Thread(target=run_one, args=(never,), daemon=True).start()
-            main_loop.watch(host, node_spec, never, registrar.look_again)
+            watchers.watch(host, node_spec, never, registrar.look_again)
             host.clock.wake()  # nobody has watched until now
 
-        loop.followers = (
-            lambda _spec: files_for_others.settle(),
-            port_knocks.follow,
-            registrar.follow,
-            publisher.follow,
-            going_down.follow,
-            rows.Rows(host).follow,
-            external_dns.Edge(host.files, partial(_dns_relay, host.files)).follow,
+        dns_for_others = external_dns.ExternalDns(host.files, partial(_dns_relay, host.files))
+        loop.after_round = (
+            lambda _spec, _cycle: files_for_others.settle(),
+            lambda spec, _cycle: port_knocks.follow(spec),
+            lambda spec, _cycle: registrar.follow(spec),
+            lambda spec, _cycle: publisher.follow(spec),
+            lambda spec, _cycle: going_down.follow(spec),
+            lambda spec, _cycle: dns_for_others.follow(spec),
+            FdbRepairTimer(host).after_round,
+            baseline_timer.BaselineTimer(host).after_round,
+            BackupTimer(host).after_round,
         )
         with contextlib.suppress(HostError):  # its disk is full: the commands look for themselves
             steps_socket.serve(paths.STEPS_SOCKET, look_at_steps)

@@ -127,7 +127,7 @@ def _rotation(verb: str, without: list[str] | None = None) -> rotate_keys.Rotati
     Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
     """
     need_root(verb)
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations import rotate_keys as rotate
     from nodeagent.spec import spec
 
@@ -138,4 +138,4 @@ def _rotation(verb: str, without: list[str] | None = None) -> rotate_keys.Rotati
     def say(line: str) -> None:
         print(line, flush=True)
 
-    return rotate.Rotation(node, this_machine(), say, without or ())
+    return rotate.Rotation(node, local_host(), say, without or ())

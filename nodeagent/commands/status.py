@@ -57,7 +57,7 @@ class _Subject:
 
     read: Callable[[], Any]
     text: Callable[[Any, int], str]  # for a terminal so many columns wide
-    sentence: Callable[[Any], str]  # in one line, without a newline
+    message: Callable[[Any], str]  # in one line, without a newline
     states: Callable[[Any], Sequence[str]]  # of each node; none where nothing is known
     poll_s: float
 
@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
                     print(text, end="", flush=True)
                     last_printed = text
             else:
-                sentence = subject.sentence(status)
+                sentence = subject.message(status)
                 if sentence != last_printed:
                     print(sentence, file=sys.stderr)
                     last_printed = sentence
@@ -148,7 +148,7 @@ def _this_node() -> _Subject:
     return _Subject(
         read=partial(status.read_status, LocalFiles()),
         text=partial(status.status_text, fix_columns=status.fix_columns()),
-        sentence=status.sentence_of,
+        message=status.sentence_of,
         states=states,
         poll_s=POLL_S,
     )
@@ -161,7 +161,7 @@ def _cluster() -> _Subject:
     return _Subject(
         read=partial(cluster_status.read, LocalProbes()),
         text=cluster_status.text,
-        sentence=lambda cluster_status: str(cluster_status["sentence"]),
+        message=lambda cluster_status: str(cluster_status["sentence"]),
         states=lambda cluster_status: [node["state"] for node in cluster_status["nodes"]],
         poll_s=CLUSTER_POLL_S,
     )

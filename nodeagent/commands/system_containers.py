@@ -59,12 +59,12 @@ def run_compose(_arguments: argparse.Namespace) -> int:
 
 def _own_consul() -> Consul:
     """Return the spec's part on Consul, with what runs it here."""
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.spec import spec
     from nodeagent.steps.consul import consul_runtime
 
     loaded_spec = spec.load(paths.SPEC, spec.Spec)
-    return consul_runtime.choose(loaded_spec, this_machine()).consul
+    return consul_runtime.choose(loaded_spec, local_host()).consul
 
 
 def run_consul(arguments: argparse.Namespace) -> int:

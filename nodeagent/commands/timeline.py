@@ -94,7 +94,7 @@ def _boots_of_cluster() -> list[Boot]:
     if os.geteuid() != 0:
         raise NotRootError("timeline --cluster needs root: sudo nodeagent timeline --cluster")
     from nodeagent.agent import timeline
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.spec import spec
     from nodeagent.steps.node.identity import NODE_NAME
 
@@ -102,7 +102,7 @@ def _boots_of_cluster() -> list[Boot]:
     if node_spec.is_secured and not node_spec.is_server:
         raise UsageError("only a server can read other nodes' timelines: run it on one")
     boots = []
-    entries = this_machine().consul.get(f"{node_spec.key_prefix}nodes/")
+    entries = local_host().consul.get(f"{node_spec.key_prefix}nodes/")
     for key, entry in entries.items():
         match = re.search(rf"/({NODE_NAME})/timeline$", key)
         if match is None:

@@ -51,7 +51,7 @@ RIGHT = 20
 ROW = 17
 LETTER = 5.8  # letters are about so wide
 TICKS_S = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)  # between two lines
-MOST_TICKS = 10
+MAX_TICKS = 10
 STYLE = """
 text { font: 11px system-ui, "DejaVu Sans", sans-serif; fill: #59636e }
 text { paint-order: stroke; stroke: #fff; stroke-width: 3px }
@@ -74,7 +74,7 @@ class Bar:
     """What a step was at for a while; times are in s since its axis begins."""
 
     state: str
-    sentence: str
+    message: str
     began_s: float
     ended_s: float
     is_last: bool = False  # nothing came after it
@@ -86,7 +86,7 @@ class Bar:
     @property
     def description(self) -> str:
         look = LOOKS.get(self.state, UNKNOWN_LOOK)
-        return look.description.format(self.duration_s, self.sentence)
+        return look.description.format(self.duration_s, self.message)
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ class Axis:
     def tick_s(self) -> float:
         """The time between two lines of the picture's grid."""
         for tick_s in TICKS_S:
-            if self.span_s / tick_s <= MOST_TICKS:
+            if self.span_s / tick_s <= MAX_TICKS:
                 return tick_s
         return self.span_s
 
@@ -137,7 +137,7 @@ def _bar(phase: Phase, boot: Boot, offset_s: float) -> Bar:
         ended_s = boot.last_s
     return Bar(
         state=phase.state,
-        sentence=phase.sentence,
+        message=phase.message,
         began_s=offset_s + phase.began_s,
         ended_s=offset_s + ended_s,
         is_last=phase.ended_s is None,

@@ -14,7 +14,7 @@ from nodeagent.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Host
-    from nodeagent.spec.spec import Spec
+    from nodeagent.spec.spec import NodeSpec
 
 LOOK_S = 600  # how long a look for updates is waited for
 
@@ -47,16 +47,16 @@ def run(arguments: argparse.Namespace) -> int:
     need_root("update")
     from nodeagent.agent.status import columns
     from nodeagent.converge import pause
-    from nodeagent.machine.adapters.local_host import this_machine
+    from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations import update_list
 
-    host = this_machine()
-    spec = spec_with_updates()
+    host = local_host()
+    spec = spec_with_updates(host)
     if arguments.now:
         pause.refuse_if_paused(host.files)
         if not spec.is_server:  # the servers have all nodes look when one of them asks
             _look(host)
-        host.files.write(paths.UPDATE_ASKED, str(host.clock.now()), 0o600)
+        host.files.write(paths.UPDATE_REQUESTED, str(host.clock.now()), 0o600)
         nodes = "all nodes, one after another" if spec.is_server else "this node"
         print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
@@ -69,16 +69,16 @@ def run(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def spec_with_updates() -> Spec:
+def spec_with_updates(host: Host) -> NodeSpec:
     """Return this node's spec; raises RefusedError if it asks for no updates."""
-    from nodeagent.spec import spec
+    from nodeagent.steps.node import node_spec
 
-    node_spec = spec.load(paths.SPEC, spec.Spec)
-    if node_spec.updates.window is None:
+    spec = node_spec.load(host)
+    if spec.updates.window is None:
         raise RefusedError(
             f"{paths.SPEC} asks for no updates: add `updates: {{window: 02:00-05:00}}`"
         )
-    return node_spec
+    return spec
 
 
 def _look(host: Host) -> None:

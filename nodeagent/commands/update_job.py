@@ -25,10 +25,9 @@ def run(_arguments: argparse.Namespace) -> int:
     from nodeagent.commands.update import spec_with_updates
     from nodeagent.features.updates.job import Updating
     from nodeagent.machine.adapters.apt import Apt
-    from nodeagent.machine.adapters.local_host import this_machine
-    from nodeagent.steps.consul import consul_runtime
+    from nodeagent.machine.adapters.local_host import local_host
 
-    host = this_machine()
-    spec = consul_runtime.settle(spec_with_updates(), host)
+    host = local_host()
+    spec = spec_with_updates(host)
     Updating(spec, host, Apt(host.clock)).run()
     return Exit.OK

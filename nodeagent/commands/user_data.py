@@ -68,11 +68,11 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.restore is not None:
             raise UsageError("--restore is for a new cluster: name its cluster file, too")
         need_root("user-data")
-        from nodeagent.machine.adapters.local_host import this_machine
+        from nodeagent.machine.adapters.local_host import local_host
 
         if arguments.role is None:
             raise UsageError("name the machine's role: --role server or --role worker")
-        cluster = new_machines.cluster_here(this_machine())
+        cluster = new_machines.cluster_here(local_host())
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:

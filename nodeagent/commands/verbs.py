@@ -53,21 +53,29 @@ VERBS = {
     "validate": Verb("validate", "check a spec; no node and no root needed"),
     "schema": Verb("validate", "write the JSON Schema of node.yaml to stdout"),
     "before-engine": Verb(
-        "before", "delay a classic Swarm's Engine until its store is up; docker.service runs it"
+        "before_start",
+        "delay a classic Swarm's Engine until its store is up; docker.service runs it",
     ),
     "before-daemons": Verb(
-        "before", "set aside what came with a copied disk; nodeagent-identity.service runs it"
+        "before_start", "set aside what came with a copied disk; nodeagent-identity.service runs it"
     ),
     "update-here": Verb(
-        "update_here", "update this machine in its turn; nodeagent-update.service runs it"
+        "update_job", "update this machine in its turn; nodeagent-update.service runs it"
     ),
     "backup-here": Verb(
-        "backup_here", "take, copy and send the backups that are due; the agent runs it"
+        "backup_job", "take, copy and send the backups that are due; the agent runs it"
     ),
-    "restore-here": Verb(
-        "backup_here", "restore the cluster on this new server; the agent runs it"
+    "restore-here": Verb("backup_job", "restore the cluster on this new server; the agent runs it"),
+    "record-baseline": Verb(
+        "record_baseline", "record a snapshot of this node's configuration; the agent runs it"
     ),
-    "picture": Verb("picture", "keep a picture of this node, if it has changed; the agent runs it"),
-    "going-down": Verb("going_down", "move this node's tasks at its shutdown; systemd runs it"),
-    "mend-rows": Verb("mend_rows", "put back rows that overlay networks lose; the agent runs it"),
+    "going-down": Verb(
+        "drain_on_shutdown", "move this node's tasks at its shutdown; systemd runs it"
+    ),
+    "repair-fdb": Verb(
+        "repair_fdb", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
+    ),
 }
+
+#: The names that verbs had in earlier releases. They still work, and no help lists them.
+FORMER_NAMES = {"picture": "record-baseline", "mend-rows": "repair-fdb"}

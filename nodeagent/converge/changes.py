@@ -15,10 +15,11 @@ import logging
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
+from nodeagent.machine import systemd_run
 from nodeagent.machine.model import Container
 from nodeagent.machine.protocols import Host
 
@@ -28,10 +29,29 @@ KEEP_MODE = None  # for WriteFile: the replaced file's owner and mode; a new fil
 
 
 class Change(Protocol):
-    """One thing to be done to this node or, through Consul, to the cluster's record."""
+    """One thing to be done to this node or, through Consul, to the cluster's record.
+
+    A class that touches only files or Consul says so by `leaves_daemons_alone = True`: units,
+    addresses and the Engine then stay as they were observed, and are not asked again.
+    """
 
     def apply(self, host: Host) -> None:
         """Make the change and return when it is made; raises HostError when it cannot be."""
+
+
+def leaves_daemons_alone(change: Change) -> bool:
+    return getattr(change, "leaves_daemons_alone", False)
+
+
+def is_marker(change: Change) -> bool:
+    """Whether a change only writes or removes a marker file, which nothing but the agent reads."""
+    return isinstance(change, (WriteFile, RemoveFile)) and paths.is_marker(change.path)
+
+
+def subject_of(change: Change) -> str:
+    """Return the path of the file that a change concerns, or of its unit's; "" if it has neither."""
+    unit = getattr(change, "unit", "")
+    return str(paths.UNITS / unit if unit else getattr(change, "path", ""))
 
 
 # Files
@@ -40,6 +60,8 @@ class Change(Protocol):
 @dataclass(frozen=True)
 class WriteFile:
     """Replace a file as a whole: after a kill it is the old one or the new one."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
 
     path: Path
     text: str = field(repr=False)  # it may hold what is not for the log
@@ -56,6 +78,8 @@ class WriteFile:
 class WriteSecret:
     """Write a file with keys or tokens, which root alone can read."""
 
+    leaves_daemons_alone: ClassVar[bool] = True
+
     path: Path
     text: Secret
 
@@ -69,6 +93,8 @@ class WriteSecret:
 @dataclass(frozen=True)
 class RemoveFile:
     """Remove a file or a link; one that is gone already is fine."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
 
     path: Path
 
@@ -93,7 +119,7 @@ class RemoveTree:
 
 
 @dataclass(frozen=True)
-class Keep:
+class MoveFile:
     """Move a file or directory that is of no use here any more, so that it can still be had.
 
     Nothing may be at `target` yet, and it has to be on the same file system.
@@ -124,7 +150,7 @@ class Link:
 
 
 @dataclass(frozen=True)
-class MoveAside:
+class RenameOutsideSandbox:
     """Rename a file that the agent's own sandbox keeps it from writing.
 
     The unit has `ProtectSystem=strict`, so the service manager runs `mv` outside of it.
@@ -138,8 +164,8 @@ class MoveAside:
         return f"rename {self.path.name} to {self.target.name}: {self.reason}"
 
     def apply(self, host: Host) -> None:
-        outside_sandbox = ("systemd-run", "--quiet", "--wait", "--collect", "--")
-        host.systemd.execute(*outside_sandbox, "mv", "-f", str(self.path), str(self.target))
+        move = ("mv", "-f", str(self.path), str(self.target))
+        host.systemd.execute(*systemd_run.command_line(*move, options=("--wait",)))
 
 
 # Programs and images from elsewhere
@@ -245,7 +271,7 @@ class StartUnit:
 
 
 @dataclass(frozen=True)
-class BeginUnit:
+class StartUnitNoBlock:
     """Start a unit that takes its time, and do not wait for it."""
 
     unit: str
@@ -259,7 +285,7 @@ class BeginUnit:
 
 
 @dataclass(frozen=True)
-class RunBeside:
+class StartTransientUnit:
     """Start a command outside the agent's sandbox, as a unit that has no file.
 
     It ends before the agent does: whoever stops that may go on to remove its files.
@@ -276,13 +302,11 @@ class RunBeside:
 
     def apply(self, host: Host) -> None:
         properties = [f"PartOf={paths.AGENT_UNIT}", f"After={paths.AGENT_UNIT}", *self.properties]
-        no_block = () if self.waits else ("--no-block",)
-        host.systemd.execute(
-            *("systemd-run", "--quiet", "--collect", *no_block, f"--unit={self.unit}"),
-            f"--description=nodeagent: {self.purpose}",
-            *(f"--property={each}" for each in properties),
-            *self.command,
-        )
+        options = [f"--unit={self.unit}", f"--description=nodeagent: {self.purpose}"]
+        if not self.waits:
+            options.append("--no-block")
+        command = systemd_run.command_line(*self.command, options=options, properties=properties)
+        host.systemd.execute(*command)
 
 
 @dataclass(frozen=True)
@@ -359,7 +383,7 @@ class DisableUnit:
 
 
 @dataclass(frozen=True)
-class ReloadUnits:
+class DaemonReload:
     """`systemctl daemon-reload`: needed after a unit file or a drop-in was written or removed."""
 
     def __str__(self) -> str:
@@ -420,7 +444,7 @@ class PullImage:
 
 
 @dataclass(frozen=True)
-class OrPull:
+class UseArchiveOrPull:
     """Use the file of an image that other servers had, or pull the image where it is not in there.
 
     User-data that a server made names that file by its digest, and later owners edit the image
@@ -484,7 +508,7 @@ class RestartContainer:
 
 
 @dataclass(frozen=True)
-class LetEnd:
+class DisableRestartPolicy:
     """Turn off a container's restart policy: its process is about to end by itself, and for good.
 
     Consul ends like that when this node leaves the cluster.

@@ -16,6 +16,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import ClassVar
 
 from nodeagent.converge.changes import check_still_held
 from nodeagent.errors import HostError, Secret
@@ -24,11 +25,11 @@ from nodeagent.machine.model import Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import ENGINE_LIFETIME_S, NodeTokens, ServerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.worker_requests import EngineRequest, Request
 
-MOST_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
-MOST_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
+MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
+MAX_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
 CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents made it
 
 
@@ -41,6 +42,8 @@ class IssueCertificate:
 
     Only servers can: they have the seed from which the CA's key derives.
     """
+
+    leaves_daemons_alone: ClassVar[bool] = True
 
     path: Path  # of the file that has both, in PEM
     seed: Secret
@@ -74,6 +77,8 @@ class MakeNodeToken:
     The servers admit such a token later, when the node asks them to.
     """
 
+    leaves_daemons_alone: ClassVar[bool] = True
+
     path: Path
     present: NodeTokens | None  # what the file holds now
     generation: str  # of the cluster's tokens; "": none, for servers need only the recovery token
@@ -101,6 +106,8 @@ class MakeNodeToken:
 @dataclass(frozen=True)
 class AskServers:
     """Put a worker's request where servers see it, with a secret that is sealed for them alone."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
 
     key: str
     request: Request | EngineRequest = field(repr=False)
@@ -179,7 +186,7 @@ class PublishWorkerSecrets:
 
     key: str
     secrets: ServerSecrets = field(repr=False)
-    spec: Spec
+    spec: NodeSpec
     seen_index: int
 
     def __str__(self) -> str:
@@ -198,7 +205,7 @@ class ReduceSecrets:
 
     path: Path
     secrets: ServerSecrets = field(repr=False)
-    spec: Spec
+    spec: NodeSpec
 
     def __str__(self) -> str:
         return f"take the cluster's key out of {self.path}: a worker may not have it"
@@ -228,6 +235,8 @@ class ReloadConsul:
 class PutPolicy:
     """Make an access policy in Consul, or change the one of its name."""
 
+    leaves_daemons_alone: ClassVar[bool] = True
+
     policy: Policy
 
     def __str__(self) -> str:
@@ -240,6 +249,8 @@ class PutPolicy:
 @dataclass(frozen=True)
 class PutToken:
     """Make a token in Consul, or change the one with its accessor."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
 
     token: Token
 
@@ -292,7 +303,7 @@ class DeleteKeys:
         size_bytes = 0
         for key in self.keys:
             key_bytes = len(json.dumps(key))  # a worker's root may have made it very long
-            is_full = len(deletions) == MOST_OPS or size_bytes + key_bytes > MOST_BYTES
+            is_full = len(deletions) == MAX_OPS or size_bytes + key_bytes > MAX_BYTES
             if deletions and is_full:
                 host.consul.transact(*deletions)
                 deletions = []
@@ -365,6 +376,8 @@ class JoinConsul:
 class Register:
     """Register a service of this node in Consul's catalogue, or replace its registration."""
 
+    leaves_daemons_alone: ClassVar[bool] = True
+
     service: Service
 
     def __str__(self) -> str:
@@ -419,6 +432,8 @@ class TakeLock:
 class ReleaseLock:
     """End the session that holds a lock; the key keeps its value."""
 
+    leaves_daemons_alone: ClassVar[bool] = True
+
     key: str  # for the sentence
     session: str
 
@@ -472,6 +487,8 @@ class PublishSwarm:
 
     Only a manager can: the tokens are read from its Engine when the change is made.
     """
+
+    leaves_daemons_alone: ClassVar[bool] = True
 
     key: str  # of the record
     value: str  # the record, in JSON

@@ -6,61 +6,35 @@ held unless it is done; the others go on. The result is a `Cycle`, whose `senten
 `status` and the log show for the whole node.
 
 Nothing here waits or keeps state between cycles: `agent/main_loop.py` decides when to run the next
-one. `preview` answers for `plan` what a cycle would do, and `take_back` undoes the steps for
+one. `preview` answers for `plan` what a cycle would do, and `undo_steps` undoes the steps for
 `reset`.
 """
 
 from __future__ import annotations
 
 import logging
-import re
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from nodeagent import paths
-from nodeagent.converge.changes import Change, RemoveFile, WriteFile, WriteSecret
-from nodeagent.converge.cluster_changes import (
-    AskServers,
-    IssueCertificate,
-    MakeNodeToken,
-    PublishSwarm,
-    PutPolicy,
-    PutToken,
-    Register,
-    ReleaseLock,
-)
-from nodeagent.converge.plan import Plan, Step
+from nodeagent.converge.changes import Change, is_marker, leaves_daemons_alone, subject_of
+from nodeagent.converge.plan import AnyStep, Plan
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import HostError, without_tokens
-from nodeagent.machine.protocols import Host, glance, glance_at_consul, noting_in_memory
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.protocols import Host, cached_consul, cached_host, with_markers_in_memory
 from nodeagent.machine.terminal_text import one_line
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
 # A step that still finds something to change after so many rounds is changing it back and forth.
-MOST_ROUNDS = 25
+MAX_ROUNDS = 25
 # Of the words of a bug, and of any sentence: they may quote what others have written.
-MOST_CHARACTERS = 200
-LONGEST_SENTENCE = 2000
-
-# These touch files and Consul alone: units, addresses, routing rules and the Engine stay as they
-# were observed, and need not be asked again. Not so `TakeLock`: who has a lock looks anew.
-_LEAVE_DAEMONS_ALONE = (
-    WriteFile,
-    WriteSecret,
-    RemoveFile,
-    IssueCertificate,
-    MakeNodeToken,
-    PutPolicy,
-    PutToken,
-    Register,
-    AskServers,
-    PublishSwarm,
-    ReleaseLock,
-)
+MAX_CHARACTERS = 200
+MAX_MESSAGE_LENGTH = 2000
 
 State = Literal[
     "done",  # nothing is to be changed
@@ -82,21 +56,39 @@ class StepResult:
 
     name: str
     state: State
-    sentence: str  # what was done, what is waited for, what failed: it goes with the state
+    message: str  # what was done, what is waited for, what failed: it goes with the state
     fix: str = ""  # what the operator can do about a blocked step
     changes: int = 0  # made in this cycle
     is_pending: bool = False  # done, and to be looked at soon again
-    notice: str = ""  # done, and everybody has to hear this
+    notice: str = ""  # done, and shown in the status line of the whole node
+    detail: str = ""  # done: the end of the message that `code` stands for
+    code: ReasonCode = ""
+    subject: str = ""  # due: the file or the unit's file that the first change concerns
+    is_in_status_line: bool = False  # done: the message is, too
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "sentence", on_a_line(self.sentence))
-        object.__setattr__(self, "notice", on_a_line(self.notice))
+        object.__setattr__(self, "message", single_line(self.message))
+        object.__setattr__(self, "detail", single_line(self.detail))
+        object.__setattr__(self, "notice", single_line(self.notice))
+
+    def as_json(self) -> JsonObject:
+        """Return what `diagnose` is told of the step: see StepRow in diagnose/facts/steps.py."""
+        return {
+            "name": self.name,
+            "state": self.state,
+            "sentence": self.message,
+            "fix": self.fix,
+            "notice": self.notice,
+            "detail": self.detail,
+            "code": self.code,
+            "subject": self.subject,
+        }
 
 
-def on_a_line(sentence: str) -> str:
+def single_line(sentence: str) -> str:
     """Return a sentence as the log and `status` can take it, whatever it quotes."""
-    if len(sentence) > LONGEST_SENTENCE:
-        sentence = f"{sentence[:LONGEST_SENTENCE]}…"
+    if len(sentence) > MAX_MESSAGE_LENGTH:
+        sentence = f"{sentence[:MAX_MESSAGE_LENGTH]}…"
     return one_line(" ".join(sentence.splitlines()))
 
 
@@ -127,21 +119,38 @@ class Cycle:
         return sum(result.changes for result in self.results)
 
     @property
-    def sentence(self) -> str:
+    def message(self) -> str:
         """The one line that says how this node stands: what blocks it, or what it waits for."""
+        return self._describe(with_error=True)
+
+    @property
+    def stable_message(self) -> str:
+        """The message without an error's text, which may differ each time that it occurs.
+
+        It stays the same as long as the node gets no further, so the loop logs it once and can
+        tell for how long that has lasted.
+        """
+        return self._describe(with_error=False)
+
+    def _describe(self, *, with_error: bool) -> str:
         pause = f"{self.paused}; " if self.paused else ""
-        worst = self._worst_result()
+        worst = self.worst_result
         if worst is not None:
+            headline = f"{pause}{worst.state} at {worst.name}"
+            if worst.state == "failing" and not with_error:
+                return headline
             fix = f"; {worst.fix}" if worst.fix else ""
-            return f"{pause}{worst.state} at {worst.name}: {worst.sentence}{fix}"
+            return f"{headline}: {worst.message}{fix}"
         state = "nothing is due" if self.paused else "ready"
-        sentences = {result.name: result.sentence for result in self.results}
-        if "swarm" not in sentences:
+        last_first = reversed(self.results)  # a later step says more about the node
+        summaries = [result.message for result in last_first if result.is_in_status_line]
+        if not summaries:
             return f"{pause}{state}"
         notices = [result.notice for result in self.results if result.notice]
-        return "; ".join((f"{pause}{state}: {sentences['swarm']}", sentences["quorum"], *notices))
+        return f"{pause}{state}: {'; '.join(summaries + notices)}"
 
-    def _worst_result(self) -> StepResult | None:
+    @property
+    def worst_result(self) -> StepResult | None:
         """The first step in the worst state; None when all are done."""
         for state in _WORST_FIRST:
             for result in self.results:
@@ -149,18 +158,15 @@ class Cycle:
                     return result
         return None
 
-    @property
-    def trouble(self) -> str:
-        """The sentence without an error's words, which may differ each time it is met.
-
-        It stays the same as long as the node gets no further, so the loop logs it once and can
-        tell for how long it has lasted.
-        """
-        return re.sub(r"(failing at \w+): .*", r"\1", self.sentence, flags=re.DOTALL)
+    def state_of(self, step: AnyStep) -> State:
+        """Return how a step stands; `held` if it was not in this cycle."""
+        return next((each.state for each in self.results if each.name == step.name), "held")
 
 
 Progress = Callable[[StepResult], None]  # is called with each news of a step
-Apply = Callable[[Change, Host], None]  # makes a change: `make`, or what a test puts in its place
+Apply = Callable[
+    [Change, Host], None
+]  # makes a change: `apply_change`, or what a test puts in its place
 
 
 class _ObservedHost:
@@ -172,20 +178,20 @@ class _ObservedHost:
 
     def __init__(self, host: Host) -> None:
         self.host = host  # for changes
-        self._machine = glance(host)
-        self.snapshot = glance_at_consul(self._machine)
+        self._machine = cached_host(host)
+        self.snapshot = cached_consul(self._machine)
 
     def refresh(self, changes: Iterable[Change]) -> None:
         """Forget what these changes can make untrue; it is asked when a step next reads it."""
-        if not all(isinstance(change, _LEAVE_DAEMONS_ALONE) for change in changes):
-            self._machine = glance(self.host)
-        self.snapshot = glance_at_consul(self._machine)
+        if not all(map(leaves_daemons_alone, changes)):
+            self._machine = cached_host(self.host)
+        self.snapshot = cached_consul(self._machine)
 
 
 def run_cycle(
-    spec: Spec,
+    spec: NodeSpec,
     host: Host,
-    steps: Sequence[Step],
+    steps: Sequence[AnyStep],
     progress: Progress,
     apply: Apply | None = None,
     known: Mapping[str, StepResult] | None = None,
@@ -194,7 +200,7 @@ def run_cycle(
     """Bring each step as far as it goes now; a step runs when all it requires are done.
 
     `progress` is called whenever a step's state or sentence may have changed. `apply` makes each
-    change in place of `make`. `known` has the results of steps that were asked a moment ago, and
+    change in place of `apply_change`. `known` has the results of steps that were asked a moment ago, and
     are not asked again. `paused` says since when, by whom and why the node is paused: then nothing
     is changed, and each step says how it stands and what is due.
 
@@ -202,8 +208,8 @@ def run_cycle(
     nodes write must never end an agent.
     """
     results: dict[str, StepResult] = {}
-    observed = _ObservedHost(noting_in_memory(host) if paused else host)
-    allowed_apply = None if paused else apply or make
+    observed = _ObservedHost(with_markers_in_memory(host) if paused else host)
+    allowed_apply = None if paused else apply or apply_change
     for step in steps:
         if known and step.name in known:
             results[step.name] = replace(known[step.name], changes=0)
@@ -218,14 +224,14 @@ def run_cycle(
     return Cycle(tuple(results.values()), paused)
 
 
-def make(change: Change, host: Host) -> None:
+def apply_change(change: Change, host: Host) -> None:
     """Make one change, with one line in the log before it."""
-    log.info("%s", on_a_line(str(change)))
+    log.info("%s", single_line(str(change)))
     change.apply(host)
 
 
 def _run_step(
-    step: Step, spec: Spec, observed: _ObservedHost, progress: Progress, apply: Apply | None
+    step: AnyStep, spec: NodeSpec, observed: _ObservedHost, progress: Progress, apply: Apply | None
 ) -> StepResult:
     """Make the changes of one step's plans until it asks for none, or only say what is due.
 
@@ -234,7 +240,7 @@ def _run_step(
     host = observed.host
     changes_made = 0
     try:
-        for _ in range(MOST_ROUNDS):
+        for _ in range(MAX_ROUNDS):
             host.systemd.notify(WATCHDOG="1")
             state = step.observe(spec, observed.snapshot)
             plan = step.diff(spec, state)
@@ -243,9 +249,9 @@ def _run_step(
                 return replace(result, changes=changes_made)
             observed.refresh(plan.changes)  # before they are made, for one of them may fail
             if apply is None:
-                due_changes = [change for change in plan.changes if not _is_note(change)]
+                due_changes = [change for change in plan.changes if not is_marker(change)]
                 if due_changes:
-                    return StepResult(step.name, "due", _first_of(due_changes))
+                    return _due_result(step, plan, due_changes)
                 for note in plan.changes:
                     note.apply(host)
                 continue
@@ -254,7 +260,7 @@ def _run_step(
                 host.systemd.notify(WATCHDOG="1")
                 apply(change, host)
                 changes_made += 1
-        failure = f"still something to change after {MOST_ROUNDS} rounds: {plan.changes[0]}"
+        failure = f"still something to change after {MAX_ROUNDS} rounds: {plan.changes[0]}"
     except HostError as error:
         failure = str(error)
     except Exception as error:
@@ -270,37 +276,39 @@ def _words_of_bug(error: Exception) -> str:
     place = traceback.extract_tb(error.__traceback__)[-1]
     file = Path(place.filename).name
     what = without_tokens(f"{type(error).__name__}: {error}")
-    return f"this is a bug in nodeagent, at {file}:{place.lineno}: {what[:MOST_CHARACTERS]}"
+    return f"this is a bug in nodeagent, at {file}:{place.lineno}: {what[:MAX_CHARACTERS]}"
 
 
-def _is_note(change: Change) -> bool:
-    """Whether a change only has the agent remember something, and nothing of the node is new."""
-    if not isinstance(change, (WriteFile, RemoveFile)):
-        return False
-    is_shown_to_dockerd = change.path == paths.OPTIONS_CANDIDATE
-    return change.path.is_relative_to(paths.RUN) and not is_shown_to_dockerd
+def _due_result(step: AnyStep, plan: Plan, due_changes: Sequence[Change]) -> StepResult:
+    """Name the first change that is due, and count those that follow."""
+    first, *others = due_changes
+    message = f"{first} (and {len(others)} more)" if others else str(first)
+    return StepResult(step.name, "due", message, code=plan.code, subject=subject_of(first))
 
 
-def _first_of(changes: Sequence[Change]) -> str:
-    """Return the first change as a sentence, with the number of those that follow."""
-    first, *others = changes
-    if not others:
-        return str(first)
-    return f"{first} (and {len(others)} more)"
-
-
-def _result_without_changes(step: Step, plan: Plan) -> StepResult:
+def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
     if plan.blocked:
-        return StepResult(step.name, "blocked", plan.blocked, plan.fix)
+        return StepResult(step.name, "blocked", plan.blocked, plan.fix, code=plan.code)
     if plan.waits_for:
-        return StepResult(step.name, "waiting", plan.waits_for)
+        return StepResult(step.name, "waiting", plan.waits_for, code=plan.code)
     return StepResult(
-        step.name, "done", plan.summary, is_pending=plan.is_pending, notice=plan.notice
+        step.name,
+        "done",
+        plan.summary,
+        is_pending=plan.is_pending,
+        notice=plan.notice,
+        detail=plan.detail,
+        code=plan.code,
+        is_in_status_line=step.is_in_status_line,
     )
 
 
-def take_back(
-    spec: Spec, host: Host, steps: Sequence[Step], progress: Progress, apply: Apply | None = None
+def undo_steps(
+    spec: NodeSpec,
+    host: Host,
+    steps: Sequence[AnyStep],
+    progress: Progress,
+    apply: Apply | None = None,
 ) -> Cycle:
     """Give the machine back what its owner had, last step first, as far as each step can.
 
@@ -311,7 +319,7 @@ def take_back(
         if step.undo is None:
             continue
         undo_step = replace(step, diff=step.undo)
-        result = _run_step(undo_step, spec, _ObservedHost(host), progress, apply or make)
+        result = _run_step(undo_step, spec, _ObservedHost(host), progress, apply or apply_change)
         results.append(result)
         progress(result)
     return Cycle(tuple(results))
@@ -326,14 +334,14 @@ class Preview:
     error: str = ""  # why it failed
 
 
-def preview(spec: Spec, host: Host, steps: Sequence[Step]) -> Iterator[Preview]:
+def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Preview]:
     """Yield what a cycle would do here now, step by step; changes nothing.
 
     A step is asked when all that it requires are done: what it would do after their changes cannot
     be told before they are made.
     """
     plans: dict[str, Plan | None] = {}
-    snapshot = glance_at_consul(glance(host))
+    snapshot = cached_consul(cached_host(host))
     for step in steps:
         plan = None
         failure = ""

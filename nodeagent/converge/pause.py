@@ -59,7 +59,7 @@ def read(files: Files) -> Pause | None:
         return Pause(0.0, "an unknown user", f"{paths.PAUSED} cannot be read")
 
 
-def sentence(files: Files) -> str:
+def describe(files: Files) -> str:
     """Return since when, by whom and why the node is paused; "" when it is not."""
     pause = read(files)
     return str(pause) if pause else ""

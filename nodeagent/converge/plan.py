@@ -1,24 +1,27 @@
 """What a step is, and the plan that it answers with.
 
 A step compares one part of the machine with the spec: `observe` reads the present state, and `diff`
-turns it into a `Plan`. `converge/cycle.py` makes the plan's changes and asks the step again, until
+turns it into a `Plan`. `converge/cycle.py` applies the plan's changes and asks the step again, until
 it answers `done`. Write plans with the four functions here:
 
     return change(WriteFile(path, text, 0o644))           # something is to be changed
     return wait("a leader in Consul")                     # somebody else has to act first
     return block("the disk is full", fix="free 1 GiB")    # an operator has to act first
     return done("Consul runs")                            # all is as the spec says
+
+The texts are for people. Where code has to recognise a plan, give it a `code`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from nodeagent.converge.changes import Change
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 
 
 @dataclass(frozen=True)
@@ -31,38 +34,50 @@ class Plan:
     fix: str = ""  # what the operator can do about `blocked`
     summary: str = ""  # what is true, when nothing is left to do
     is_pending: bool = False  # this node is done; others are not, so the step is soon asked again
-    notice: str = ""  # what everybody has to hear, though this node is done
+    notice: str = ""  # shown in the status line of the whole node, though the step is done
+    detail: str = ""  # the end of `summary` that `code` stands for
+    code: ReasonCode = ""
 
     @property
     def is_done(self) -> bool:
         return not (self.changes or self.waits_for or self.blocked)
 
 
-def change(*changes: Change) -> Plan:
-    """These changes are to be made, in this order; a kill may come after any of them."""
-    return Plan(changes=changes)
+def change(*changes: Change, code: ReasonCode = "") -> Plan:
+    """These changes are to be applied, in this order; a kill may come after any of them."""
+    return Plan(changes=changes, code=code)
 
 
-def wait(awaited: str) -> Plan:
+def wait(awaited: str, *, code: ReasonCode = "") -> Plan:
     """Somebody or something else has to come first; `awaited` completes "waits for …"."""
-    return Plan(waits_for=awaited)
+    return Plan(waits_for=awaited, code=code)
 
 
-def block(problem: str, *, fix: str) -> Plan:
-    """The node cannot go on before an operator has acted; `fix` says what he can do."""
-    return Plan(blocked=problem, fix=fix)
+def block(problem: str, *, fix: str, code: ReasonCode = "") -> Plan:
+    """The node cannot go on before an operator has acted; `fix` says what to do."""
+    return Plan(blocked=problem, fix=fix, code=code)
 
 
-def done(summary: str, *, is_pending: bool = False, notice: str = "") -> Plan:
-    """Everything is as it should be; `summary` is what `status` shows for the step.
+def done(
+    summary: str,
+    *,
+    is_pending: bool = False,
+    notice: str = "",
+    detail: str = "",
+    code: ReasonCode = "",
+) -> Plan:
+    """Everything is as it should be; `status` shows `summary` for the step, and then `detail`."""
+    if detail:
+        summary = f"{summary}; {detail}"
+    return Plan(summary=summary, is_pending=is_pending, notice=notice, detail=detail, code=code)
 
-    `notice` is added to the sentence of the whole node.
-    """
-    return Plan(summary=summary, is_pending=is_pending, notice=notice)
+
+Observed = TypeVar("Observed")  # the state that a step's `observe` returns
+Wrapped = TypeVar("Wrapped")
 
 
 @dataclass(frozen=True)
-class Step:
+class Step(Generic[Observed]):
     """One part of a node that is brought in line with the spec.
 
     `observe` reads from the host and changes nothing. `diff` and `undo` get what it returned, and
@@ -71,7 +86,28 @@ class Step:
 
     name: str
     requires: tuple[str, ...]  # names of earlier steps that must be done before this one is asked
-    observe: Callable[[Spec, Host], Any]
-    diff: Callable[[Spec, Any], Plan]
-    undo: Callable[[Spec, Any], Plan] | None = None  # gives back what the machine's owner had
+    observe: Callable[[NodeSpec, Host], Observed]
+    diff: Callable[[NodeSpec, Observed], Plan]
+    undo: Callable[[NodeSpec, Observed], Plan] | None = None  # restores what the owner had
     is_vital: bool = True  # False: an error in this step is retried, and the node is ready anyway
+    is_in_status_line: bool = False  # its summary is part of the status line of a ready node
+
+    def wrap(
+        self,
+        observe: Callable[[NodeSpec, Host], Wrapped],
+        diff: Callable[[NodeSpec, Wrapped], Plan],
+        undo: Callable[[NodeSpec, Wrapped], Plan],
+    ) -> Step[Wrapped]:
+        """Return this step with other functions; it has an `undo` only if it had one."""
+        return Step(
+            self.name,
+            self.requires,
+            observe,
+            diff,
+            undo if self.undo else None,
+            self.is_vital,
+            self.is_in_status_line,
+        )
+
+
+AnyStep = Step[Any]  # for code that only passes a step's state from its `observe` to its `diff`

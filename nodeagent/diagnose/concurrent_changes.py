@@ -14,14 +14,14 @@ from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.protocols import Files
 
-MOST_LOOKS = 4  # an agent that never comes to rest must not keep its fault from being told
+MAX_LOOKS = 4  # an agent that never comes to rest must not keep its fault from being told
 
 Look = Callable[[], tuple[Facts, Verdict]]
 
 
 def steady_look(look: Look, files: Files) -> tuple[Facts, Verdict]:
     """Return the first look that blames nothing, or during which the agent did not get on."""
-    for _ in range(MOST_LOOKS):
+    for _ in range(MAX_LOOKS):
         before = _standing(files)
         facts, verdict = look()
         if verdict.outcome in ("ok", "converging") or _standing(files) == before:

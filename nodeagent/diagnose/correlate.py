@@ -18,7 +18,7 @@ from nodeagent.diagnose.baseline.describe_change import date
 from nodeagent.diagnose.facts.baseline_diff import CHANGES, Changes
 from nodeagent.diagnose.findings import Facts, Finding, Result, Verdict, matches_any
 
-MOST_CHANGES = 3  # in the evidence of one finding
+MAX_CHANGES = 3  # in the evidence of one finding
 _IF_NAMED = "(none)"  # as the first topic: only a change that the finding names is taken back
 _DAEMON = (_IF_NAMED, "units", "engine", "disks", "ports", "kernel", "network")
 #: The checks that see a sign and not its cause, and the topics that can cause it, likeliest first.
@@ -121,7 +121,7 @@ def _way_back(result: Result, suspects: Sequence[Suspect]) -> tuple[str, ...]:
     topics = _topics(result)
     if not topics:
         return ()
-    chosen = [suspect.change for suspect in suspects if suspect.doubt == NAMED][:MOST_CHANGES]
+    chosen = [suspect.change for suspect in suspects if suspect.doubt == NAMED][:MAX_CHANGES]
     if not chosen and topics[0] != _IF_NAMED:
         first = suspects[0].change
         alike = [each.change for each in suspects if each.change["subject"] == first["subject"]]
@@ -138,9 +138,9 @@ def _explained(
     finding: Finding, suspects: Sequence[Suspect], changes: Changes, way_back: tuple[str, ...]
 ) -> Finding:
     """Return a finding with the suspects as evidence, and the way back before its own advice."""
-    evidence = [_told(suspect.change, changes) for suspect in suspects[:MOST_CHANGES]]
-    if len(suspects) > MOST_CHANGES:
-        evidence.append(f"{len(suspects) - MOST_CHANGES} more changes: nodeagent changes")
+    evidence = [_told(suspect.change, changes) for suspect in suspects[:MAX_CHANGES]]
+    if len(suspects) > MAX_CHANGES:
+        evidence.append(f"{len(suspects) - MAX_CHANGES} more changes: nodeagent changes")
     finding = replace(finding, evidence=(*evidence, *finding.evidence))
     if not way_back:
         return finding

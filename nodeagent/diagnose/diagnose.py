@@ -1,7 +1,7 @@
 """What is wrong with this node, as far as can be seen without changing anything.
 
 `look` collects facts, `diagnose` judges them, and the rest of this file words the verdict: in one
-line (`sentence`), for a terminal (`text`) and as data (`as_json`). The verb in commands/diagnose.py
+line (`message`), for a terminal (`text`) and as data (`as_json`). The verb in commands/diagnose.py
 calls these, and so does the agent for what it writes into `status`.
 
 Golden files and docs/diagnose.schema.json hold the wording and the keys.
@@ -55,7 +55,7 @@ EXITS: Mapping[Outcome, Exit] = {
     "incomplete": Exit.INCOMPLETE,
 }
 SET_ASIDE = ("ag.paused", "use.aside")  # what these have to say is always shown
-MOST_SHOWN = 3  # findings without --all, and skipped checks that are named
+MAX_SHOWN = 3  # findings without --all, and skipped checks that are named
 # Of an outcome or a status, by SGR codes (console_codes(4)).
 COLOURS = {
     "ok": "32",
@@ -157,7 +157,7 @@ def meant(name: str) -> str:
     return f"did you mean {close_names[0]}?"
 
 
-def sentence(verdict: Verdict) -> str:
+def message(verdict: Verdict) -> str:
     """Return the verdict in one line: `BROKEN host.net.route: this machine has no route to …`."""
     word = WORDS[verdict.outcome]
     if verdict.outcome == "converging":
@@ -180,10 +180,10 @@ def text(verdict: Verdict, columns: int, took_s: float, *, is_all: bool, paint: 
     Without `is_all` that is the first findings that count; the others are only counted.
     """
     terminal = _Terminal(columns, paint)
-    headline = sentence(verdict)
+    headline = message(verdict)
     lines = terminal.headed(headline, verdict.outcome, "  ")
     results = _shown_results(verdict, is_all=is_all)
-    most_shown = len(results) if is_all else MOST_SHOWN
+    most_shown = len(results) if is_all else MAX_SHOWN
     for result in results[:most_shown]:
         lines += _finding_lines(result, terminal)
     for result in verdict.results:
@@ -258,7 +258,7 @@ def _rest_lines(verdict: Verdict, terminal: _Terminal, *, is_all: bool) -> list[
                 ids.append(result.check.id)
         for reason, ids in ids_by_reason.items():
             names = ", ".join(dict.fromkeys(ids))
-            if status == "skipped" and len(ids) > MOST_SHOWN and not is_all:
+            if status == "skipped" and len(ids) > MAX_SHOWN and not is_all:
                 names = f"{len(ids)} checks"
             lines += terminal.folded(f"{names}: {words.format(reason)}", "  ")
     return ["", *lines] if lines else []
@@ -282,7 +282,7 @@ def as_json(verdict: Verdict, facts: Facts, took_s: float) -> JsonObject:
         "duration_ms": round(took_s * 1000),
         "verdict": {
             "outcome": verdict.outcome,
-            "sentence": sentence(verdict),
+            "sentence": message(verdict),
             "check": check_id,
             "cause": cause,
             "waits_for": verdict.waits_for,
@@ -301,6 +301,7 @@ def _row(result: Result) -> JsonObject:
         "status": result.status,
         "reason": result.reason,
         "cause": finding.cause,
+        "code": finding.code,
         "confidence": finding.confidence if result.finding else "",
         "evidence": list(finding.evidence),
         "fix": list(finding.fix),

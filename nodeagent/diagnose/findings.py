@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar, overload
 
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.machine.model import JsonObject
 
 Severity = Literal["fail", "warn", "info"]
@@ -162,6 +163,7 @@ class Finding:
     """One thing that is not as it should be, and what to do about it."""
 
     cause: str  # one sentence without a full stop, at most 100 characters or so
+    code: ReasonCode = ""  # of the step's plan, where a step has caused it
     evidence: tuple[str, ...] = ()  # where it shows: file or command, and the value
     fix: tuple[str, ...] = ()  # commands, to be copied; none that loses data (see advice.py)
     severity: Severity = "fail"

@@ -5,11 +5,12 @@ Checks use it, and so does judge.py: what the agent has yet to do, nobody has do
 
 from __future__ import annotations
 
-import re
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 
 from nodeagent import paths
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts.preconditions import STATUS
 from nodeagent.diagnose.facts.steps import STEPS, StepRow
 from nodeagent.diagnose.facts.units import AGENT
@@ -39,6 +40,9 @@ STEP_LAYERS = {
     "drain": "swarm",
     "room": "use",
 }
+#: What a check wants to hear from a step: reason codes, and files or directories that are due to be
+#: changed. Without any, it wants to hear everything.
+About = tuple[ReasonCode | Path, ...]
 MAX_CAUSE = 160  # characters; the evidence has all of a step's sentence
 _TO_COME = ("changing", "due", "held")  # states of a step that has something to do, and will
 
@@ -53,9 +57,8 @@ def _steps_of_status(facts: Facts) -> list[StepRow]:
     status = facts.known(STATUS) or {}
     steps = []
     for name, step in (status.get("steps") or {}).items():
-        sentence = step.get("sentence", "")
-        fix = step.get("fix", "")
-        steps.append(StepRow(name=name, state=step["state"], sentence=sentence, fix=fix))
+        row = StepRow(name=name, state=step["state"], code=step.get("code", ""))
+        steps.append(row | {"sentence": step.get("sentence", ""), "fix": step.get("fix", "")})
     return steps
 
 
@@ -68,32 +71,33 @@ def find_step(facts: Facts, name: str) -> StepRow:
 
 
 def step_findings(
-    facts: Facts, name: str, matching: str = "", explains: Patterns = ()
+    facts: Facts, name: str, about: About = (), explains: Patterns = ()
 ) -> Iterator[Finding]:
     """Yield the `step_finding`, or a note that the step could not be asked."""
     step = find_step(facts, name)
     if step.get("state") == "held":
         yield note(cause=f"not checked: the step {name} comes {step['sentence']}")
-    finding = step_finding(facts, name, matching, explains)
+    finding = step_finding(facts, name, about, explains)
     if finding:
         yield finding
 
 
 def step_finding(
-    facts: Facts, name: str, matching: str, explains: Patterns = (), *, is_broken: bool = False
+    facts: Facts, name: str, about: About, explains: Patterns = (), *, is_broken: bool = False
 ) -> Finding | None:
-    """Return what a step is blocked by or has to change, if its sentence has the regex `matching`.
+    """Return what a step is blocked by or has to change, if it is `about` one of these.
 
     A change counts where no agent is going to make it: as a warning, unless something `is_broken`
     without it. What a step waits for, and what fails, often passes: that is left to ag.status.
     """
     step = find_step(facts, name)
-    if step.get("state") not in ("blocked", "due") or not re.search(matching, step["sentence"]):
+    if step.get("state") not in ("blocked", "due") or not _is_about(step, about):
         return None
     evidence = (f"nodeagent plan: {name}: {step['sentence']}",)
     if step["state"] == "blocked":
         return Finding(
             cause=textwrap.shorten(step["sentence"], MAX_CAUSE, placeholder="…"),
+            code=step.get("code", ""),
             evidence=evidence,
             fix=(step["fix"],) if step["fix"] else (),
             explains=("ag.status", *explains),
@@ -102,6 +106,7 @@ def step_finding(
     cause = f"the agent has yet to {step['sentence']}"
     return Finding(
         cause=textwrap.shorten(cause, MAX_CAUSE, placeholder="…"),
+        code=step.get("code", ""),
         evidence=evidence,
         fix=(wake_agent(facts),),
         severity="fail" if is_broken else "warn",
@@ -109,6 +114,13 @@ def step_finding(
         may_pass=_is_at_work(facts),
         layer=STEP_LAYERS.get(name, "") if is_paused(facts) else "",
     )
+
+
+def _is_about(step: StepRow, about: About) -> bool:
+    if not about or step.get("code") in about:
+        return True
+    subject = Path(step.get("subject", ""))
+    return any(isinstance(each, Path) and subject.is_relative_to(each) for each in about)
 
 
 def wake_agent(facts: Facts) -> str:

@@ -157,7 +157,7 @@ class ConsulAgent(Protocol):
     def deregister(self, service_id: str) -> None:
         """Take a service of this node away; one that is not there is no error."""
 
-    def vouch(self, service_id: str, health: Health, note: str) -> None:
+    def update_ttl_check(self, service_id: str, health: Health, note: str) -> None:
         """Set the state of a service's TTL check.
 
         Consul's pages show `note` beside it. Without a new call within the service's `ttl_s` the

@@ -14,8 +14,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-MOST_LEVELS = 50  # of objects and arrays in each other; a container's file has 7
-MOST_DIGITS = 19  # as many as 64 bits can need
+MAX_LEVELS = 50  # of objects and arrays in each other; a container's file has 7
+MAX_DIGITS = 19  # as many as 64 bits can need
 LATEST_S = 1e11  # about 3,000 years after 1970; what claims to be a later time is none
 
 Pairs = Callable[[list[tuple[str, Any]]], dict[str, Any]]  # makes an object of its names and values
@@ -31,7 +31,7 @@ def parse(text: str | bytes, pairs: Pairs | None = None) -> Any:
         value = _decode(text, pairs)
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
-    if _brackets_in(text) > MOST_LEVELS and _is_too_deep(value):
+    if _brackets_in(text) > MAX_LEVELS and _is_too_deep(value):
         raise ValueError(_TOO_DEEP)
     if isinstance(text, str) and _HALF_CHARACTER.search(text):
         _refuse_half_characters(value)
@@ -59,7 +59,7 @@ def parse_answer(text: str) -> Any:
         return json.loads(_without_deep_parts(text))
 
 
-_TOO_DEEP = f"more than {MOST_LEVELS} levels of objects and arrays"
+_TOO_DEEP = f"more than {MAX_LEVELS} levels of objects and arrays"
 _HALF_CHARACTER = re.compile(r"\\u[dD][89a-fA-F]")  # or the first half of a whole one
 
 
@@ -67,17 +67,17 @@ _TEXT_OR_BRACKET = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]', re.DOTALL)
 
 
 def _without_deep_parts(text: str) -> str:
-    """Return JSON with null for each object or array below MOST_LEVELS others."""
+    """Return JSON with null for each object or array below MAX_LEVELS others."""
     kept = []
     kept_until = 0
     level = 0
     for match in _TEXT_OR_BRACKET.finditer(text):
         if match[0] in ("[", "{"):
             level += 1
-            if level == MOST_LEVELS + 1:
+            if level == MAX_LEVELS + 1:
                 kept += [text[kept_until : match.start()], "null"]
         elif match[0] in ("]", "}"):
-            if level == MOST_LEVELS + 1:
+            if level == MAX_LEVELS + 1:
                 kept_until = match.end()
             level -= 1
     if level:
@@ -86,7 +86,7 @@ def _without_deep_parts(text: str) -> str:
 
 
 def _integer(digits: str) -> int:
-    if len(digits.lstrip("-")) > MOST_DIGITS:
+    if len(digits.lstrip("-")) > MAX_DIGITS:
         raise ValueError(f"a number of {len(digits)} digits")
     return int(digits)
 
@@ -134,9 +134,9 @@ def _brackets_in(text: str | bytes) -> int:
 
 
 def _is_too_deep(value: Any) -> bool:
-    """Whether there are more than MOST_LEVELS objects and arrays in each other."""
+    """Whether there are more than MAX_LEVELS objects and arrays in each other."""
     outer: list[Any] = [[value]]
-    for _ in range(MOST_LEVELS + 1):
+    for _ in range(MAX_LEVELS + 1):
         inner: list[Any] = []
         for container in outer:
             inner += _containers_in(container)

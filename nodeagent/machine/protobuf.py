@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 _VARINT, _FIXED_64, _BYTES, _FIXED_32 = 0, 1, 2, 5
 _FIXED_SIZES = {_FIXED_64: 8, _FIXED_32: 4}
-_MOST_VARINT_BYTES = 10
+_MAX_VARINT_BYTES = 10
 
 Value = int | bytes
 
@@ -69,7 +69,7 @@ def message(*numbered_values: tuple[int, Value]) -> bytes:
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:
     """Return the number that begins at a position, and the position behind it."""
     value = 0
-    for count, byte in enumerate(data[position : position + _MOST_VARINT_BYTES]):
+    for count, byte in enumerate(data[position : position + _MAX_VARINT_BYTES]):
         value |= (byte & 0x7F) << (7 * count)
         if byte < 0x80:
             return value, position + count + 1

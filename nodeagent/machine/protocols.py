@@ -468,18 +468,18 @@ _UNITS = (
     paths.SYSTEM_ENGINE_UNIT,
     paths.CONSUL_UNIT,
     paths.DNS_UNIT,
-    paths.GUARD_UNIT,
-    paths.FAREWELL_UNIT,
+    paths.METADATA_BLOCK_UNIT,
+    paths.SHUTDOWN_DRAIN_UNIT,
     "systemd-resolved.service",
 )
 
 
-def glance(host: Host) -> Host:
+def cached_host(host: Host) -> Host:
     """Return this host with a memory: it asks the machine each expensive question only once.
 
     Steps ask the same questions in every round, and an answer costs a process, or 20 s where the
     Engine's Swarm has no leader. The answers are right until something is changed; then a new
-    glance is needed. Consul is asked each time: see `glance_at_consul`.
+    glance is needed. Consul is asked each time: see `cached_consul`.
     """
 
     @functools.cache
@@ -500,7 +500,7 @@ def glance(host: Host) -> Host:
     )
 
 
-def glance_at_consul(host: Host) -> Host:
+def cached_consul(host: Host) -> Host:
     """Return this host with a memory for what is in Consul.
 
     Other nodes change that, too, so a glance is good for one round at most. A prefix that lies
@@ -533,7 +533,7 @@ def _below(entries: Entries, prefix: str) -> dict[str, Entry]:
     return {key: entry for key, entry in entries.items() if key.startswith(prefix)}
 
 
-def noting_in_memory(host: Host) -> Host:
+def with_markers_in_memory(host: Host) -> Host:
     """Return this host with a place of its own for what the agent notes below `paths.RUN`.
 
     Steps note there what they have seen, and go by it in the next round. On a node that must stay
@@ -558,7 +558,7 @@ def noting_in_memory(host: Host) -> Host:
     return replace(host, files=noting_files)
 
 
-def not_notifying(host: Host) -> Host:
+def without_sd_notify(host: Host) -> Host:
     """Return this host without a word to systemd.
 
     Only the agent's loop may feed its watchdog: another thread would keep a loop alive that hangs.

@@ -13,7 +13,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.published_containers import FILE
 
-MOST_CONTAINERS = 500
+MAX_CONTAINERS = 500
 #: The options of `docker update` that can stop a container, by their keys in hostconfig.json.
 LIMITS = {"Memory": "memory", "PidsLimit": "pids-limit", "CpuQuota": "cpu-quota"}
 
@@ -49,7 +49,7 @@ def read_all(probes: Probes, data_root: str) -> list[StoredContainer]:
     """Return them; one whose files are damaged is the Engine's trouble, and is left out."""
     containers = []
     probes.stat(f"{data_root}/containers")  # raises PermissionError, where `glob` finds nothing
-    for path in probes.glob(f"{data_root}/containers/*/{FILE}")[:MOST_CONTAINERS]:
+    for path in probes.glob(f"{data_root}/containers/*/{FILE}")[:MAX_CONTAINERS]:
         with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):
             file = json_text.parse(probes.read(path) or "")
             settings = json_text.parse(probes.read(path.replace(FILE, "hostconfig.json")) or "")

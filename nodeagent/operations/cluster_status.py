@@ -32,7 +32,7 @@ AGENTS = f"{HTTP}/health/service/{NODE_SERVICE}?stale"
 SERVICES = f"{HTTP}/catalog/services?stale"
 CRITICAL = f"{HTTP}/health/state/critical?stale"
 TIMEOUT_S = 1.0  # of each question
-MOST_CHARACTERS = 20  # of a role, a version and a build
+MAX_CHARACTERS = 20  # of a role, a version and a build
 LONGEST_REPORT = 4096  # Consul cuts what an agent reports there, and no other registration
 # What Consul puts before the output of a check whose last report is too old.
 EXPIRED = re.compile(r"TTL expired(?: \(last output before timeout follows\): )?")
@@ -86,7 +86,7 @@ def _backups(probes: Probes) -> JsonObject | None:
     if summary is None:
         return None
     return {
-        "sentence": status_text.sentence(summary, probes.clock()["now"]),
+        "sentence": status_text.message(summary, probes.clock()["now"]),
         "taken_at": summary.taken_at or None,
         "sent_at": summary.sent_at or None,
     }
@@ -184,9 +184,9 @@ def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
         first_tag = "".join((service["Tags"] or ())[:1])
         meta = service["Meta"] or {}
         address = agent["Node"]["Address"]
-        role = first_tag[:MOST_CHARACTERS]
-        version = meta.get("version", "")[:MOST_CHARACTERS]
-        build = meta.get("build", "")[:MOST_CHARACTERS]
+        role = first_tag[:MAX_CHARACTERS]
+        version = meta.get("version", "")[:MAX_CHARACTERS]
+        build = meta.get("build", "")[:MAX_CHARACTERS]
         report = _report(agent)[:LONGEST_REPORT]
     state, sentence = _standing(is_alive, report)
     return {

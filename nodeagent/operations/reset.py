@@ -18,23 +18,25 @@ from nodeagent.agent.cloned_disk import BESIDE
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import (
     Change,
+    DaemonReload,
     DisableUnit,
-    ReloadUnits,
     RemoveContainer,
     RemoveFile,
     RemoveTree,
     StartUnit,
 )
 from nodeagent.converge.cluster_changes import LeaveSwarm
-from nodeagent.converge.cycle import Apply, Cycle, Progress, make, take_back
+from nodeagent.converge.cycle import Apply, Cycle, Progress, apply_change, undo_steps
 from nodeagent.errors import HostError, RefusedError
+from nodeagent.machine import systemd_run
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.leave import departure_state
 from nodeagent.operations.provision import host_firewall
-from nodeagent.spec import metadata, secrets, spec
-from nodeagent.spec.spec import Spec
+from nodeagent.spec import secrets, spec
+from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_config
+from nodeagent.steps.node import node_spec
 from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
@@ -74,8 +76,10 @@ def losses(host: Host) -> dict[str, str]:
     if host.files.exists(paths.IDENTITY) and not is_adopted(host):
         reason = "this node is in its cluster, which would still count on it: nodeagent leave"
         options[reason] = "--force"
-    if host.files.names(paths.COLD):
-        reason = f"{paths.COLD} has what recover kept, perhaps the last copy: move it away"
+    if host.files.names(paths.RECOVERY_COPIES):
+        reason = (
+            f"{paths.RECOVERY_COPIES} has what recover kept, perhaps the last copy: move it away"
+        )
         options[reason] = "--force"
     secrets_text = host.files.read(paths.SECRETS) or ""
     if secrets.has_cluster_key(secrets_text):
@@ -101,7 +105,7 @@ def check(host: Host, *, force: bool, drop_secrets: bool) -> None:
         raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent reset {options}")
 
 
-def reset(host: Host, progress: Progress, apply: Apply = make) -> Cycle:
+def reset(host: Host, progress: Progress, apply: Apply = apply_change) -> Cycle:
     """Remove all of nodeagent, and return how far each step could give back the owner's files.
 
     Unless that cycle is ready, the program and its files are still there. Raises HostError when
@@ -119,10 +123,11 @@ def reset(host: Host, progress: Progress, apply: Apply = make) -> Cycle:
     cycle = Cycle(())
     spec_text = host.files.read(paths.SPEC)
     if spec_text is not None:
-        node = spec.parse(spec_text, str(paths.SPEC), Spec)
-        node = departure_state.out_of_classic(metadata.settle(node, host))
+        written = spec.parse(spec_text, str(paths.SPEC), Spec)
+        # Consul has been removed by now, so it does not matter what ran it.
+        node = departure_state.out_of_classic(NodeSpec(node_spec.with_address(written, host)))
         node = replace(node, updates=spec.Updates())  # whose turn it is, nobody can say any more
-        cycle = take_back(node, host, STEPS, progress, apply)
+        cycle = undo_steps(node, host, STEPS, progress, apply)
     if cycle.is_ready:
         for change in _own_files(host):
             apply(change, host)
@@ -192,7 +197,7 @@ def _own_files(host: Host) -> list[Change]:
         RemoveFile(paths.CONSUL_MAY_END),
         RemoveFile(paths.SYSTEM_ENGINE_DROP_IN),
         RemoveFile(paths.CONSUL_DROP_IN),
-        ReloadUnits(),
+        DaemonReload(),
         Unmount(paths.SYSTEM_ENGINE_SOCKET.parent),
         RemoveTree(mode.data_root(host) / BESIDE),
         RemoveTree(paths.ENGINE_KEY.parent / BESIDE),
@@ -288,6 +293,5 @@ class RemoveProgram:
         return f"remove {paths.PROGRAM}"
 
     def apply(self, host: Host) -> None:
-        run_by_systemd = ("systemd-run", "--quiet", "--collect", "--wait")
         remove = ("rm", "-rf", str(self.command), str(paths.PROGRAM))
-        host.systemd.execute(*run_by_systemd, *remove)
+        host.systemd.execute(*systemd_run.command_line(*remove, options=("--wait",)))

@@ -19,7 +19,7 @@ from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.terminal_text import one_line_each
 
 HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
-MOST_SHOWN = 80  # characters of a name that is none
+MAX_SHOWN = 80  # characters of a name that is none
 TIMEOUT_S = 5.0  # of each question
 # The state of an instance in Consul, and the state of a step that has the same mark in the table.
 STATES = {"passing": "done", "warning": "waiting", "critical": "failing"}
@@ -89,7 +89,7 @@ def text(listed: JsonObject, columns: int) -> str:
         if not service["instances"]:
             head = f"  {MARKS['failing']}  "
             lines += wrapped(
-                head, f"{name[:MOST_SHOWN]}: nobody finds a service of this name", "", columns
+                head, f"{name[:MAX_SHOWN]}: nobody finds a service of this name", "", columns
             )
         for instance in service["instances"]:
             mark = MARKS[STATES[instance["state"]]]

@@ -10,14 +10,14 @@ from nodeagent.agent.status import SCHEMA_VERSION, paragraph
 from nodeagent.features.updates import rolling_update
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.update_records import Work
 from nodeagent.steps.swarm import manage_members
 
 NOW = "sudo nodeagent update --now"
 
 
-def read(spec: Spec, host: Host) -> JsonObject:
+def read(spec: NodeSpec, host: Host) -> JsonObject:
     """Return what is due and what happens next, as `--json` prints it (docs/update.schema.json).
 
     Only servers can read what other nodes have due. Raises HostError where Consul has no leader.
@@ -64,7 +64,7 @@ def text(listed: JsonObject, columns: int) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _next(spec: Spec, state: rolling_update.TurnsState) -> str:
+def _next(spec: NodeSpec, state: rolling_update.TurnsState) -> str:
     """Return what happens next, in one sentence."""
     turn = state.turn
     if turn.trouble:

@@ -90,7 +90,7 @@ SHOWN = frozenset(
     )
 )
 
-MOST_QUOTED = 60  # characters of a name or a value, in a sentence
+MAX_QUOTED = 60  # characters of a name or a value, in a sentence
 _LOG_OPT = "log-opts "  # what the flat name of each of `log-opts` begins with
 # The MTU of the network below an overlay. It is an option by itself, too, wherever it stands.
 DRIVER_MTU = "com.docker.network.driver.mtu"
@@ -212,7 +212,7 @@ def _object_without_repetition(pairs: list[tuple[str, Any]]) -> Options:
 
 def _beginning(text: str) -> str:
     """Return as much of a name or a value as a sentence can quote."""
-    return text if len(text) <= MOST_QUOTED else f"{text[:MOST_QUOTED]}…"
+    return text if len(text) <= MAX_QUOTED else f"{text[:MAX_QUOTED]}…"
 
 
 def dump(options: Options) -> str:
@@ -355,6 +355,7 @@ class Merged:
     options: Options
     conflict: str = ""  # a sentence that names both places; "" if there is none
     fix: str = ""
+    conflicting_key: str = ""  # of the option that the owner has set otherwise
 
 
 @dataclass(frozen=True)
@@ -482,7 +483,7 @@ def _conflict(key: str, owners_setting: str, value: Any, place: str) -> Merged:
         both = f"{key} is {owners_setting} and {json.dumps(value)} by {paths.SPEC}"
     else:
         both = f"{key} is one thing in {place} and another by {paths.SPEC}"
-    return Merged({}, both, fix)
+    return Merged({}, both, fix, conflicting_key=key)
 
 
 def _gives(flag: Flag, key: str, value: Any) -> bool:

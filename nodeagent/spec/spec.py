@@ -16,9 +16,9 @@ import dataclasses
 import functools
 import typing
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NewType, TypeVar
 
 import yaml
 
@@ -430,6 +430,12 @@ class Spec(Cluster):
         value_types.one_of("server", "worker"), "what this node is; a cluster file has none"
     )
 
+    def with_consul_under_systemd(self) -> Spec:
+        """Return the spec of a node on which systemd runs the program of Consul's image."""
+        if self.consul.runtime != "container":
+            return self
+        return replace(self, consul=replace(self.consul, runtime="unit"))
+
     @property
     def is_server(self) -> bool:
         return self.role == "server"
@@ -588,3 +594,8 @@ def dump(spec: Any) -> dict[str, Any]:
 def plain(value: Any) -> Any:
     """Return a tuple as a list, which is what YAML and JSON have."""
     return list(value) if isinstance(value, tuple) else value
+
+
+#: A spec in which all that node.yaml leaves to the machine is filled in: its address, the provider's
+#: metadata, and what runs its Consul. Steps take this, and `steps/node/node_spec.py` returns it.
+NodeSpec = NewType("NodeSpec", Spec)

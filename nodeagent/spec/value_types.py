@@ -226,14 +226,14 @@ def _options_fault(value: Any) -> str | None:
 
 _NODE_LABEL = r"(?!nodeagent\.)[A-Za-z_][A-Za-z0-9_.-]{0,62}"
 _NODE_LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
-MOST_LABELS = 32
+MAX_LABELS = 32
 
 
 def labels_fault(value: Any) -> str | None:
     """Judge a node's labels."""
     if not isinstance(value, dict):
         return ""
-    if len(value) > MOST_LABELS:
+    if len(value) > MAX_LABELS:
         return f"these are {len(value)}"
     for name, text in value.items():
         if not isinstance(name, str) or not re.fullmatch(_NODE_LABEL, name):
@@ -316,10 +316,10 @@ MUTE = Kind(
 )
 OPTIONS = Kind("a mapping of daemon.json's keys to values", {"type": "object"}, _options_fault)
 LABELS = Kind(
-    f"a mapping of up to {MOST_LABELS} names to words, such as disk: ssd, or to {REGION}",
+    f"a mapping of up to {MAX_LABELS} names to words, such as disk: ssd, or to {REGION}",
     {
         "type": "object",
-        "maxProperties": MOST_LABELS,
+        "maxProperties": MAX_LABELS,
         "propertyNames": {"pattern": f"^{_NODE_LABEL}$"},
         "additionalProperties": {"type": "string", "pattern": f"^{_NODE_LABEL_VALUE}$"},
     },

@@ -18,7 +18,7 @@ from nodeagent.machine import json_text
 
 ADMITTED = "admitted"  # the servers' answer to a request that they grant
 _ID = "[0-9a-f]{16}"
-_MOST_CHARACTERS = 32_768  # of a request; Consul takes no answer that is longer than 512 KiB
+_MAX_CHARACTERS = 32_768  # of a request; Consul takes no answer that is longer than 512 KiB
 
 
 def request_id(token: Secret) -> str:
@@ -98,7 +98,7 @@ def _fields_in(text: str | None, cls: type[Request | EngineRequest]) -> dict[str
 
     None where one is missing, and for a text that is too long to be answered.
     """
-    if not text or len(text) > _MOST_CHARACTERS:
+    if not text or len(text) > _MAX_CHARACTERS:
         return None
     names = [field.name for field in dataclasses.fields(cls)]
     try:

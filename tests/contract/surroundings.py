@@ -109,7 +109,7 @@ def write_keys(machine: Machine) -> None:
     """Have the program write the files with which Consul is to start."""
     step = replace(secret_files.STEP, requires=())
     cycle = run_cycle(machine.spec, machine.host, (step,), lambda _: None)
-    assert cycle.is_ready, cycle.sentence
+    assert cycle.is_ready, cycle.message
 
 
 class ConsulNode:

@@ -152,7 +152,7 @@ def test_a_list_of_the_verbs_loads_none_of_them() -> None:
 def test_where_the_agent_tells_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from nodeagent import paths\n"
-        "from nodeagent.commands import node; from nodeagent.machine.adapters import steps_socket\n"
+        "from nodeagent.commands import common as node; from nodeagent.machine.adapters import steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda tell: tell({'name': 'dns'}))\n"
         "node.ask_steps(rows.append)\n"
@@ -168,7 +168,7 @@ def after_run(spec: Path, expression: str) -> str:
         "from nodeagent.commands import run\n"
         "run.need_root = lambda _: None; paths.ALIVE = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
-        "from nodeagent.machine.adapters import ahead\n"
+        "from nodeagent.machine.adapters import prefetch as ahead\n"
         f"print(int(code), {expression})"
     )
     return command("-c", script).stdout.splitlines()[-1]
@@ -203,7 +203,7 @@ def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -
 
 def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import images\n"
+        "import sys; from nodeagent.machine.adapters import image_archives as images\n"
         "print({'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"
@@ -211,7 +211,7 @@ def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
 
 def test_the_test_of_imports_can_see_them() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import accounts, web\n"
+        "import sys; from nodeagent.machine.adapters import registry_auth as accounts, http_download as web\n"
         f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
     )
     assert "'docker', 'requests'" in command("-c", script).stderr.splitlines()[-1]

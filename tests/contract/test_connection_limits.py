@@ -87,7 +87,7 @@ def test_a_new_machine_gets_the_program_at_its_first_try(
 @pytest.fixture
 def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Less room and less patience, so that a test is soon over; a busy machine may stall."""
-    monkeypatch.setattr(file_server, "MOST_AT_ONCE", 4)
+    monkeypatch.setattr(file_server, "MAX_AT_ONCE", 4)
     monkeypatch.setattr(file_server, "PATIENCE_S", 0.5)
     monkeypatch.setattr(connection_limits, "AHEAD_S", 60.0)
 
@@ -142,7 +142,7 @@ def test_one_too_many_asks_again_and_interrupts_nobody(
     request = REQUEST % program.name.encode()
     with ExitStack() as loading:
         machines = []
-        for address in addresses(file_server.MOST_AT_ONCE):
+        for address in addresses(file_server.MAX_AT_ONCE):
             machines.append(loading.enter_context(connect(port, address, request)))
             assert receive(machines[-1], 200_000) == 200_000, "it has begun"
         assert download(port, "127.0.0.2", program.name, tries=3) == (3, 0)

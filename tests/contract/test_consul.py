@@ -264,7 +264,7 @@ def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None
 
         wait_until(synced, SETTLE_S, "the registration to be in the catalogue")
         assert rig.agent.passing("nodeagent") == {node.node_name}
-        rig.other.vouch(service.id, "critical", "contract")
+        rig.other.update_ttl_check(service.id, "critical", "contract")
         wait_until(
             lambda: not rig.agent.passing("nodeagent") or Waiting("it passes"), SETTLE_S, "failure"
         )
@@ -599,11 +599,11 @@ def test_an_instance_is_as_healthy_as_it_is_vouched_for(rig: Rig) -> None:
         )
 
     until(us=True, them=True)
-    rig.agent.vouch(service.id, "critical", "Zürich: failing at engine")
+    rig.agent.update_ttl_check(service.id, "critical", "Zürich: failing at engine")
     until(us=False, them=True)
-    rig.agent.vouch(service.id, "passing", "ready")
+    rig.agent.update_ttl_check(service.id, "passing", "ready")
     until(us=True, them=True)
-    rig.agent.vouch(service.id, "critical", "once more")
+    rig.agent.update_ttl_check(service.id, "critical", "once more")
     rig.agent.register(Service("vouched", 1, ("changed",), {}, ttl_s=90))
     until(us=False, them=True)
     for agent in (rig.agent, rig.other):
@@ -631,11 +631,11 @@ def test_a_name_in_capitals_is_another_service(rig: Rig) -> None:
 
 def test_vouching_needs_a_check_to_vouch_for(rig: Rig) -> None:
     with pytest.raises(HostError, match="nodeagent:nothing"):
-        rig.agent.vouch("nodeagent:nothing", "passing", "")
+        rig.agent.update_ttl_check("nodeagent:nothing", "passing", "")
     service = Service("connects", 1, (), {}, tcp=f"{rig.address}:8300")
     rig.agent.register(service)
     with pytest.raises(HostError, match="nodeagent:connects"):
-        rig.agent.vouch(service.id, "passing", "")
+        rig.agent.update_ttl_check(service.id, "passing", "")
     rig.agent.deregister(service.id)
 
 
@@ -661,7 +661,7 @@ def test_everybody_hears_at_once_how_each_node_stands(real_rig: Rig) -> None:
         ("critical", "blocked at engine: two"),
     )
     for health, note in notes:
-        real_rig.agent.vouch(service.id, health, note)
+        real_rig.agent.update_ttl_check(service.id, health, note)
 
         def told(note: str = note) -> bool | Waiting:
             nodes = {each["name"]: each for each in cluster_status.read(Nobody())["nodes"]}
@@ -955,7 +955,7 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     service = Service("nodeagent", 0, (), {}, ttl_s=90)
     restricted.register(service)
     assert restricted.services() == {service.id: service}
-    restricted.vouch(service.id, "passing", "")
+    restricted.update_ttl_check(service.id, "passing", "")
     wait_until(
         lambda: rig.agent.instances("nodeagent") == {f"{rig.other_address}:0": True},
         SETTLE_S,
@@ -1198,7 +1198,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "services": lambda a: a.services(),
         "register": lambda a: a.register(Service("x", 1, (), {}, ttl_s=30)),
         "deregister": lambda a: a.deregister("nodeagent:x"),
-        "vouch": lambda a: a.vouch("nodeagent:x", "passing", ""),
+        "vouch": lambda a: a.update_ttl_check("nodeagent:x", "passing", ""),
         "reload": lambda a: a.reload(),
         "raft": lambda a: a.raft(),
         "knows_token": lambda a: a.knows_token(),

@@ -18,7 +18,7 @@ import pytest
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dns_relay
-from nodeagent.machine.adapters.dns_relay import MOST_AT_ONCE, DnsRelay
+from nodeagent.machine.adapters.dns_relay import MAX_AT_ONCE, DnsRelay
 from tests.contract.clients import WAIT_S, addresses, bind_both, connect, creep
 
 HERE = "127.0.0.1"
@@ -94,7 +94,7 @@ def test_consuls_names_are_answered_and_no_others(
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     relay.listen(HERE, NETWORKS, "consul")
-    for _ in range(MOST_AT_ONCE + 1):
+    for _ in range(MAX_AT_ONCE + 1):
         assert ask(port, by_tcp=by_tcp) == "10.10.0.21"
     assert ask(port, "example.com", by_tcp=by_tcp) == "REFUSED"
     assert ask(port, "notconsul", by_tcp=by_tcp) == "REFUSED"

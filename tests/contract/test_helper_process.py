@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.adapters import helper_process
-from nodeagent.machine.adapters.helper_process import Apart
+from nodeagent.machine.adapters.helper_process import OutOfProcess
 from nodeagent.machine.adapters.pki import LocalPki
 from tests.lab.host import wait_until
 
@@ -46,12 +46,12 @@ class Sample:
         return seconds
 
 
-def sample(*remembers: str) -> Apart:
-    return Apart(__name__, "Sample", remembers)
+def sample(*remembers: str) -> OutOfProcess:
+    return OutOfProcess(__name__, "Sample", remembers)
 
 
 def test_certificates_are_the_same_as_in_this_process() -> None:
-    pki = Apart("nodeagent.machine.adapters.pki", "LocalPki")
+    pki = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki")
     assert pki.authority(SEED, 1e9) == LocalPki().authority(SEED, 1e9)
     with pytest.raises(HostError, match="could not read a certificate: it is not one in PEM form"):
         pki.certificates("nonsense")
@@ -69,9 +69,9 @@ def test_what_follows_from_the_arguments_is_asked_once() -> None:
 
 def test_two_can_share_a_process() -> None:
     shared = helper_process.Process()
-    adapters = [Apart(__name__, "Sample", process=shared) for _ in range(2)]
+    adapters = [OutOfProcess(__name__, "Sample", process=shared) for _ in range(2)]
     assert [adapter.count() for adapter in adapters] == [1, 2], "each kind is there once"
-    pki: Any = Apart("nodeagent.machine.adapters.pki", "LocalPki", process=shared)
+    pki: Any = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki", process=shared)
     process = shared.running
     assert pki.seed() != pki.seed()
     assert shared.running is process
@@ -84,7 +84,7 @@ def test_it_can_begin_before_it_is_asked() -> None:
     begun = process.running
     assert begun is not None
     process.start()
-    assert Apart(__name__, "Sample", process=process).has_loaded("wave")
+    assert OutOfProcess(__name__, "Sample", process=process).has_loaded("wave")
     assert process.running is begun
     assert not sample().has_loaded("wave")
 
@@ -142,11 +142,11 @@ def test_the_agent_loads_none_of_these_libraries(tmp_path: Path) -> None:
 import contextlib, sys
 from nodeagent.machine.adapters import openssl
 openssl.leave_out()
-from nodeagent.agent import daemon
+from nodeagent.agent import main_loop
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import resolver
-from nodeagent.machine.adapters.local_host import this_machine
-host = this_machine()
+from nodeagent.machine.adapters.local_host import local_host
+host = local_host()
 host.pki.seed()
 host.web.digest({str(archive)!r})
 host.consul.self()

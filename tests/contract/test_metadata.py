@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.metadata import MOST_BYTES, PATH, MetadataService
+from nodeagent.machine.adapters.metadata import MAX_BYTES, PATH, MetadataService
 from nodeagent.machine.model import Droplet
 from tests.servers import serving
 
@@ -111,7 +111,7 @@ def test_it_is_read(text: str, address: str) -> None:
         pytest.param(
             with_private([{"ipv4": {"ip_address": "10.0.0.256"}}]), "10.0.0.256", id="no-address"
         ),
-        pytest.param(" " * (MOST_BYTES + 1), "longer than", id="endless"),
+        pytest.param(" " * (MAX_BYTES + 1), "longer than", id="endless"),
     ],
 )
 def test_what_it_should_not_say_is_told(text: str, says: str) -> None:

@@ -81,7 +81,7 @@ def test_a_name_in_etc_hosts(tmp_path: Path) -> None:
 UNITS = Path(__file__).parents[2] / "systemd"
 
 
-def commands(key: str, unit: str = paths.GUARD_UNIT) -> list[list[str]]:
+def commands(key: str, unit: str = paths.METADATA_BLOCK_UNIT) -> list[list[str]]:
     """What a unit runs, as systemd takes its lines apart (systemd.service(5))."""
     text = (UNITS / unit).read_text("utf-8").replace("\\\n", " ")
     lines = re.findall(rf"^{key}=-?(.*)$", text, re.MULTILINE)
@@ -90,7 +90,7 @@ def commands(key: str, unit: str = paths.GUARD_UNIT) -> list[list[str]]:
 
 def guard_environment() -> dict[str, str]:
     """What the guard's unit gives its commands."""
-    text = (UNITS / paths.GUARD_UNIT).read_text("utf-8")
+    text = (UNITS / paths.METADATA_BLOCK_UNIT).read_text("utf-8")
     pairs = re.findall(r'^Environment="(\w+)=(.*)"$', text, re.MULTILINE)
     return {**os.environ, **dict(pairs)}
 

@@ -23,7 +23,7 @@ from tests.lab.sites import Site
 
 WHOLE_S = 90  # for a cluster to be whole again after a step
 WELL_S = 150  # likewise for `diagnose`, which speaks of a restart for up to two minutes
-MOST_NEW_CLUSTERS = 2  # in one journey; the steps that are left after that fail
+MAX_NEW_CLUSTERS = 2  # in one journey; the steps that are left after that fail
 
 #: The fixture `site` with its request, while a journey has one.
 _SITE = pytest.StashKey[tuple[pytest.FixtureDef[Any], Any]]()
@@ -42,7 +42,7 @@ def pytest_fixture_setup(
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     lost = _lost_clusters[item.path.parent]
-    if lost > MOST_NEW_CLUSTERS:
+    if lost > MAX_NEW_CLUSTERS:
         pytest.fail(f"not reached: this journey has lost {lost} clusters", pytrace=False)
 
 

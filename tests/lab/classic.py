@@ -179,7 +179,8 @@ def prepare(machines: Sequence[Machine]) -> None:
         )
         node = spec.parse(text, "node.yaml", spec.Spec)
         machine.write(
-            f"{FLOOR}/consul.json", consul_config.render(node, machine.address, machine.name)
+            f"{FLOOR}/consul.json",
+            consul_config.render(spec.NodeSpec(node), machine.address, machine.name),
         )
         machine.write(f"{paths.UNITS}/{paths.SYSTEM_ENGINE_UNIT}", unit)
         port = _PORT.format(address=machine.address, port=ENGINE_PORT)

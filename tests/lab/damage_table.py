@@ -51,7 +51,7 @@ class Outcome:
     damage: str
     result: Result
     #: What `diagnose` said first.
-    sentence: str
+    message: str
     #: Whether the node was well again after its advice.
     is_repaired: bool
     #: Whether all that is its owner's was there afterwards.
@@ -59,7 +59,7 @@ class Outcome:
 
     def __str__(self) -> str:
         repaired = "repaired" if self.is_repaired else "not repaired"
-        return f"{self.result}, {repaired}: {self.damage}: {self.sentence}"
+        return f"{self.result}, {repaired}: {self.damage}: {self.message}"
 
 
 def read(log: str) -> list[Outcome]:

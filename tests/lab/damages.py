@@ -198,7 +198,7 @@ def _files(machine: Machine, other: Machine) -> Iterator[Damage]:
     found = machine.sh(
         f"find {places} -type f -size -64k -not -path '*/data/*' -not -path '*/originals/*' "
         f"-not -path '*/aside/*' -not -path '*/cold/*' -not -path {paths.TIMELINE} "
-        f"-not -path {paths.PICTURES} "  # one that cannot be read is begun anew
+        f"-not -path {paths.SNAPSHOTS} "  # one that cannot be read is begun anew
         # What an earlier trial or damage has left: nobody reads it again.
         "-not -path '*/candidate/*' -not -name '*.broken'; "
         f"find {paths.UNITS} -name '*nodeagent*' -type f; "
@@ -275,7 +275,7 @@ def _units(machine: Machine) -> Iterator[Damage]:
                 continue
             if unit in own and name == "masked":
                 continue  # systemd masks no unit whose file is in /etc
-            if unit == paths.GUARD_UNIT and name == "without its user":
+            if unit == paths.METADATA_BLOCK_UNIT and name == "without its user":
                 continue  # systemd makes any user for it (DynamicUser=)
             yield Damage(
                 f"unit {name}",

@@ -26,9 +26,9 @@ from nodeagent import cli
 from nodeagent.agent import step_order
 from nodeagent.converge import cycle
 from nodeagent.converge.changes import Change
-from nodeagent.converge.plan import Plan, Step, wait
+from nodeagent.converge.plan import AnyStep, Plan, wait
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 
 DIRECTORY = Path("/run/driver")
 DIE_AFTER = DIRECTORY / "die_after"
@@ -38,10 +38,10 @@ CHANGES = DIRECTORY / "changes"
 DIED = DIRECTORY / "died"
 
 
-def held(step: Step) -> Step:
+def held(step: AnyStep) -> AnyStep:
     """The same step, but that it waits while the file `hold` exists."""
 
-    def diff(spec: Spec, state: Any) -> Plan:
+    def diff(spec: NodeSpec, state: Any) -> Plan:
         return wait("the test") if HOLD.exists() else step.diff(spec, state)
 
     return dataclasses.replace(step, diff=diff)
@@ -51,7 +51,7 @@ def main() -> int:
     changes_left = -1  # until it dies; it never does if this is negative
     if DIE_AFTER.exists() and not DIED.exists():
         changes_left = int(DIE_AFTER.read_text())
-    make = cycle.make
+    make = cycle.apply_change
 
     def apply(change: Change, host: Host) -> None:
         """Make the change as the agent does, and die after it if it is time to."""
@@ -65,7 +65,7 @@ def main() -> int:
             DIED.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    cycle.make = apply
+    cycle.apply_change = apply
     step_order.STEPS = tuple(
         held(step) if step.name == "quorum" else step for step in step_order.STEPS
     )

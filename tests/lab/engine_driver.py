@@ -22,19 +22,20 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import make, run_cycle
+from nodeagent.converge.cycle import apply_change, run_cycle
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.adapters import systemd
-from nodeagent.machine.adapters.local_host import this_machine
+from nodeagent.machine.adapters.local_host import local_host
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import engine_state
 from nodeagent.steps.engine import step as engine
 
 SPEC = Path("/run/driver/node.yaml")
 PAUSE_S = 0.1  # between two cycles
-MOST_CYCLES = 1200  # with their pauses, more than an Engine's start may take
-MOST_FAILURES = 4  # cycles that fail with the same sentence: it will not get better by itself
+MAX_CYCLES = 1200  # with their pauses, more than an Engine's start may take
+MAX_FAILURES = 4  # cycles that fail with the same sentence: it will not get better by itself
 STARTING = "7d4958e842da4a758f6c1cdc7b36dcc5"  # systemd: SD_MESSAGE_UNIT_STARTING
 
 
@@ -49,26 +50,26 @@ def starts() -> int:
     return len(output_of("journalctl", "-b", "-q", "-o", "cat", *matches).splitlines())
 
 
-def observe(node: spec.Spec, host: Host) -> engine_state.EngineState:
+def observe(node: NodeSpec, host: Host) -> engine_state.EngineState:
     """What the step observes, but for DNS servers: their own step does not run here."""
     return replace(engine_state.observe(node, host), dns=())
 
 
-def converge(host: Host, node: spec.Spec, apply: Callable[[Change, Host], None]) -> dict[str, str]:
+def converge(host: Host, node: NodeSpec, apply: Callable[[Change, Host], None]) -> dict[str, str]:
     """Run the step until it is done, blocked, or fails for good; return how it ended.
 
-    Its state is `endless` if that is not so after `MOST_CYCLES`.
+    Its state is `endless` if that is not so after `MAX_CYCLES`.
     """
     step = replace(engine.STEP, requires=(), observe=observe)
     sentence = ""
     repeated = 0  # how many cycles in a row have ended with this sentence
-    for _ in range(MOST_CYCLES):
+    for _ in range(MAX_CYCLES):
         (result,) = run_cycle(node, host, (step,), lambda _: None, apply).results
-        repeated = repeated + 1 if result.sentence == sentence else 1
-        sentence = result.sentence
-        fails_for_good = result.state == "failing" and repeated == MOST_FAILURES
+        repeated = repeated + 1 if result.message == sentence else 1
+        sentence = result.message
+        fails_for_good = result.state == "failing" and repeated == MAX_FAILURES
         if result.state in ("done", "blocked") or fails_for_good:
-            return {"state": result.state, "sentence": result.sentence, "fix": result.fix}
+            return {"state": result.state, "sentence": result.message, "fix": result.fix}
         host.clock.wait(PAUSE_S)
     return {"state": "endless", "sentence": sentence, "fix": ""}
 
@@ -84,7 +85,7 @@ def report(host: Host) -> dict[str, object]:
     return {
         "record": host.files.read(paths.ENGINE_RECORD),
         "original": host.files.read(paths.ORIGINAL_DAEMON_JSON),
-        "pending": host.files.read(paths.RESTART_PENDING),
+        "pending": host.files.read(paths.ENGINE_RESTART_PENDING),
         "beside": sorted(path.name for path in directory.iterdir()) if directory.is_dir() else [],
         "active": unit.active,
         "invocation": unit.invocation,
@@ -94,7 +95,7 @@ def report(host: Host) -> dict[str, object]:
 
 
 def main() -> int:
-    host = this_machine()
+    host = local_host()
     if sys.argv[1:2] == ["ask"]:
         unit = host.systemd.unit(paths.ENGINE_UNIT)
         refusal = host.engine_program.refusal(Path(sys.argv[2]), unit.command)
@@ -107,7 +108,7 @@ def main() -> int:
 
     def apply(change: Change, host: Host) -> None:
         nonlocal changes_left
-        make(change, host)
+        apply_change(change, host)
         changes.append(str(change))
         changes_left -= 1
         if changes_left == 0:
@@ -115,7 +116,7 @@ def main() -> int:
 
     result: dict[str, object]
     try:
-        node = spec.load(SPEC, spec.Spec)
+        node = NodeSpec(spec.load(SPEC, spec.Spec))
     except SpecError as error:
         result = {"state": "refused", "sentence": str(error), "fix": ""}
     else:

@@ -68,8 +68,8 @@ def pictures_percent(machine: Machine) -> float:
         return sum(map(float, machine.run("bash", "-c", timed, timeout_s=120).stderr.split()))
 
     with_checks_s = processor_time_s("changes --remember")
-    without_s = processor_time_s("picture")
-    return 100 * (with_checks_s + (DAY_S / baseline_timer.LONGEST_S - 1) * without_s) / DAY_S
+    without_s = processor_time_s("record-baseline")
+    return 100 * (with_checks_s + (DAY_S / baseline_timer.MAX_INTERVAL_S - 1) * without_s) / DAY_S
 
 
 def memory_parts(machine: Machine) -> dict[str, float]:

@@ -127,7 +127,9 @@ def write_floor_config(machine: Machine) -> None:
     """Write the unit of the floor's Consul, and what an agent without security would give it."""
     node = spec.parse(spec_text(machine, "off"), "node.yaml", spec.Spec)
     node = replace(node, consul=replace(node.consul, runtime="unit"))
-    machine.write(str(FLOOR_CONFIG), consul_config.render(node, machine.address, machine.name))
+    machine.write(
+        str(FLOOR_CONFIG), consul_config.render(spec.NodeSpec(node), machine.address, machine.name)
+    )
     machine.write(
         f"/etc/systemd/system/{FLOOR_UNIT}",
         f"[Service]\nExecStart={paths.CONSUL_BINARY} agent -config-file={FLOOR_CONFIG}\n"

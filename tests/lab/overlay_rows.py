@@ -13,7 +13,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from nodeagent.features.overlay_fdb.timer import MEND
+from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.machine.overlay_fdb import loses_rows
 from tests.lab import backups
 from tests.lab.host import Waiting, wait_until
@@ -77,14 +77,18 @@ class Pair:
         return longest_s
 
     def is_mending(self) -> bool:
-        return self.server.sh(f"systemctl is-active {MEND.unit}", check=False) == "active"
+        return self.server.sh(f"systemctl is-active {REPAIR_FDB.unit}", check=False) == "active"
 
     def have_mended(self) -> None:
         """Return when the process runs, and has seen the tables."""
         if not self.is_needed and not self.is_mending():
-            properties = [f"--property={each}" for each in MEND.properties]
-            self.server.run("systemd-run", "--collect", "-u", MEND.unit, *properties, *MEND.command)
-        wait_until(lambda: self.is_mending() or Waiting("it does not"), 90, f"{MEND.unit} to run")
+            properties = [f"--property={each}" for each in REPAIR_FDB.properties]
+            self.server.run(
+                "systemd-run", "--collect", "-u", REPAIR_FDB.unit, *properties, *REPAIR_FDB.command
+            )
+        wait_until(
+            lambda: self.is_mending() or Waiting("it does not"), 90, f"{REPAIR_FDB.unit} to run"
+        )
         time.sleep(3)  # the process tells nobody of a first look that found nothing to mend
 
 

@@ -22,7 +22,7 @@ STOPPED = Path("/run/stopped")
 
 
 def main() -> int:
-    make = cycle.make
+    make = cycle.apply_change
 
     def apply(change: Change, host: Host) -> None:
         make(change, host)
@@ -36,7 +36,7 @@ def main() -> int:
             os.kill(os.getpid(), signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    cycle.make = apply
+    cycle.apply_change = apply
     return cli.main(["restore-here"])
 
 

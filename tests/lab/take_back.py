@@ -11,16 +11,16 @@ import sys
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge import cycle
-from nodeagent.machine.adapters.local_host import this_machine
+from nodeagent.machine.adapters.local_host import local_host
 from nodeagent.spec import spec
 
 
 def main() -> int:
     """Print what each step has taken back; return 1 if one of them could not."""
-    node = spec.load(paths.SPEC, spec.Spec)
-    result = cycle.take_back(node, this_machine(), STEPS, lambda _: None, cycle.make)
+    node = spec.NodeSpec(spec.load(paths.SPEC, spec.Spec))
+    result = cycle.undo_steps(node, local_host(), STEPS, lambda _: None, cycle.apply_change)
     for step in result.results:
-        print(f"{step.name}: {step.sentence}")
+        print(f"{step.name}: {step.message}")
     return 0 if result.is_ready else 1
 
 

@@ -163,6 +163,8 @@ def assert_named_and_taken_back(worker: Machine, trouble: Trouble) -> None:
     worker.sh(trouble.while_well)
     remember(worker)
     worker.sh(trouble.before_picture)
-    worker.sh("nodeagent picture; sysctl -qw net.core.somaxconn=$(($(date +%s) % 999 + 4097))")
+    worker.sh(
+        "nodeagent record-baseline; sysctl -qw net.core.somaxconn=$(($(date +%s) % 999 + 4097))"
+    )
     worker.sh(trouble.make, timeout_s=120)
     follow(worker, finding_with(worker, trouble.check, *trouble.words))

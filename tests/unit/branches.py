@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable
 
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import make
+from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
 
 #: Makes a change on a machine, or raises `Killed` instead.
@@ -35,7 +35,7 @@ def killer(after: int) -> Apply:
     def apply(change: Change, host: Host) -> None:
         if next(changes_left) <= 0:
             raise Killed
-        make(change, host)
+        apply_change(change, host)
 
     return apply
 
@@ -101,7 +101,7 @@ def killed_at_each_change(story: Callable[[Apply], None], *, every: int = 1) -> 
             nonlocal change_count
             if change_count % every == 0 and branch(f"killed before: {change}"):
                 raise Killed
-            make(change, host)
+            apply_change(change, host)
             change_count += 1
 
         story(apply)

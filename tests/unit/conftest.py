@@ -59,6 +59,6 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     def this_machine() -> Host:
         return machine.host
 
-    monkeypatch.setattr(local_host, "this_machine", this_machine)
+    monkeypatch.setattr(local_host, "local_host", this_machine)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     return machine

@@ -21,9 +21,9 @@ LEFT_OUT = (
     *("/etc/ssl/certs/*.[0-9]", "/etc/alternatives/*.gz", "/etc/ld.so.cache", "/etc/adjtime"),
     *("/etc/lvm/archive", "/etc/.*", "/etc/*-"),
 )
-MOST_FILES = 5000
-MOST_HASHED_BYTES = 1 << 20  # of a bigger file, its size and time stand for its content
-MOST_TEXT_BYTES = 16_384
+MAX_FILES = 5000
+MAX_HASHED_BYTES = 1 << 20  # of a bigger file, its size and time stand for its content
+MAX_TEXT_BYTES = 16_384
 ALL_TEXTS_BYTES = 262_144
 DIGITS = 12
 HASH_S = 5.0
@@ -46,7 +46,7 @@ def files(view: View) -> Items:
             items[path] = item._replace(value=f"{item.value} {_KINDS.get(kind, 'device')}")
         elif path in earlier and earlier[path].at == item.at:
             items[path] = earlier[path]
-        elif int(size) > MOST_HASHED_BYTES or not path.startswith(TREES):
+        elif int(size) > MAX_HASHED_BYTES or not path.startswith(TREES):
             items[path] = item._replace(value=f"{item.value} file")
         else:
             items[path] = item
@@ -67,7 +67,7 @@ def _listed(view: View) -> list[tuple[str, str]]:
         search = 'find "$@" 2>/dev/null; :'  # some are not there
         printed = view.probes.run("sh", "-c", search, "sh", *words, "-printf", _FIELDS)
         listed += printed.split("\0")[:-1]
-    return sorted(zip(listed[::2], listed[1::2], strict=True))[:MOST_FILES]
+    return sorted(zip(listed[::2], listed[1::2], strict=True))[:MAX_FILES]
 
 
 def _read(view: View, items: Items, unread: list[str]) -> None:
@@ -90,8 +90,8 @@ def _text(view: View, path: str, item: Item) -> str:
     is_for_all = int(item.value.split()[0], 8) & 0o004
     if not is_for_all or not topics.of_file(path):
         return ""
-    text = view.probes.read(path, MOST_TEXT_BYTES + 1)
-    if text is None or len(text.encode()) > MOST_TEXT_BYTES or "\ufffd" in text or "\0" in text:
+    text = view.probes.read(path, MAX_TEXT_BYTES + 1)
+    if text is None or len(text.encode()) > MAX_TEXT_BYTES or "\ufffd" in text or "\0" in text:
         return ""
     # What a unit's environment holds, nobody can tell.
     if Redactor().text(text) != text or "Environment=" in text.replace('Environment="HTTP', ""):

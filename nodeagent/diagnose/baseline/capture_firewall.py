@@ -6,7 +6,7 @@ import re
 from collections import Counter
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline.capture_host import MOST_ITEMS
+from nodeagent.diagnose.baseline.capture_host import MAX_ITEMS
 from nodeagent.diagnose.baseline.snapshots import Item, Items, View
 from nodeagent.machine.probe_protocol import Probes
 
@@ -65,7 +65,7 @@ def iptables(view: View) -> Items:
                 places.clear()
             elif line.startswith("-A "):
                 places[chain] += 1
-                if not of_engine.match(line) and len(items) < MOST_ITEMS:
+                if not of_engine.match(line) and len(items) < MAX_ITEMS:
                     items[f"{command} {line}"] = Item(more=str(places[chain]))
             elif rest.startswith("DROP "):
                 items[f"{command} -P {chain[1:]}"] = Item("DROP")
@@ -84,7 +84,7 @@ def nftables(view: View) -> Items:
     rules = view.probes.run(*listing) if has_nft else ""
     items = {}
     table = chain = ""
-    for line in rules.splitlines()[: MOST_ITEMS * 5]:
+    for line in rules.splitlines()[: MAX_ITEMS * 5]:
         text, _, handle = line.strip().partition(" # handle ")
         if line.startswith("table "):
             table = " ".join(text.split()[1:3])

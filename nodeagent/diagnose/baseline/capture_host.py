@@ -12,7 +12,7 @@ from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Item, Items, Vi
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 
-MOST_ITEMS = 2000  # of one subject: a router has a million routes
+MAX_ITEMS = 2000  # of one subject: a router has a million routes
 _OF_CONTAINERS = re.compile(r"\b(veth[0-9a-f]+|vx-\w+|ov-\w+)\b")
 _NO_DISKS = re.compile(r"/(proc|sys|dev|run|snap|var/lib/containerd|var/lib/nodeagent/engine)/")
 _SETTINGS = ("net", "vm", "fs", "kernel", "user")
@@ -112,7 +112,7 @@ def queues(view: View) -> Items:
 
 def _lines(view: View, *command: str) -> list[str]:
     """Return what a program prints, with single spaces, and without containers' interfaces."""
-    lines = view.probes.run(*command).splitlines()[:MOST_ITEMS]
+    lines = view.probes.run(*command).splitlines()[:MAX_ITEMS]
     return [" ".join(line.split()) for line in lines if not _OF_CONTAINERS.search(line)]
 
 

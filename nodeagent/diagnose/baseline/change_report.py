@@ -55,7 +55,7 @@ def told(difference: Difference, seen_at: float, unchanged_at: float) -> Change:
         "subject": difference.subject,
         "name": difference.name,
         "topic": topics.of(difference),
-        "sentence": describe_change.sentence(difference),
+        "sentence": describe_change.message(difference),
         "at": made_at or seen_at,
         "is_harmless": _is_harmless(difference),
         "take_back": revert_commands.commands(difference, unchanged_at),

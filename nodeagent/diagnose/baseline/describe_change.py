@@ -8,12 +8,12 @@ import time
 from nodeagent.diagnose.baseline.capture_files import EMPTY
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
 
-MOST_LINES = 4  # of a file, in the sentence about it
+MAX_LINES = 4  # of a file, in the sentence about it
 LONGEST = 300
 _NOUNS = {"iptables": "firewall:", "nft": "firewall: nft", "file": "", "resolver": "resolver of"}
 
 
-def sentence(difference: Difference) -> str:
+def message(difference: Difference) -> str:
     """Return `mount /data is gone: it was /dev/sdb ext4 rw`, and the like."""
     subject, name, before, after = difference
     title = f"{_NOUNS.get(subject, subject)} {name}".strip()
@@ -65,7 +65,7 @@ def _lines(before: str, after: str) -> str:
         if line.startswith(("+", "-")) and text and not text.startswith(("#", "//")):
             lines.append(f"{line[0]}{text}")
     lines.sort(key=lambda line: line[0])  # what is new first
-    return "; ".join(lines[:MOST_LINES])
+    return "; ".join(lines[:MAX_LINES])
 
 
 def date(at: float) -> str:

@@ -19,9 +19,9 @@ from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Ite
 from nodeagent.machine import json_text
 from nodeagent.machine.terminal_text import one_line
 
-MOST_PACKED_BYTES = 32_768  # each worker reads it in each round
-MOST_BYTES = 524_288
-MOST_CHANGES = 12  # that a node tells of: servers read them in each round
+MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
+MAX_BYTES = 524_288
+MAX_CHANGES = 12  # that a node tells of: servers read them in each round
 _ALIKE = ("mount", "link", "routing rule", "queue", "iptables", "nft", "sysctl", "port", "unit")
 _WITH_TOPIC = ("file", "package")
 _OF_ONE_MACHINE = re.compile(r"^/etc/(hosts|hostname|fstab|netplan|network|systemd/network)|\.key$")
@@ -41,15 +41,15 @@ class Sketch:
         """Return it as one line; "" if that would be too long."""
         text = json.dumps([self.node, self.at, alike(self.picture), self.worked])
         packed = base64.b64encode(zlib.compress(text.encode())).decode()
-        return packed if len(packed) <= MOST_PACKED_BYTES else ""
+        return packed if len(packed) <= MAX_PACKED_BYTES else ""
 
     @classmethod
     def parse(cls, packed: str) -> Sketch | None:
         """Read what `dump` returned; None for anything else."""
-        if len(packed.strip()) > MOST_PACKED_BYTES:
+        if len(packed.strip()) > MAX_PACKED_BYTES:
             return None
         try:
-            text = zlib.decompressobj().decompress(base64.b64decode(packed), MOST_BYTES).decode()
+            text = zlib.decompressobj().decompress(base64.b64decode(packed), MAX_BYTES).decode()
             node, at, picture, worked = json_text.parse(text)
             name = one_line(str(node))[:63]
             items = alike(parse_picture(picture))
@@ -85,7 +85,7 @@ def _is_alike(subject: str, name: str, item: Item) -> bool:
 
 def dump_changes(changes: list[Change]) -> str:
     """Return what a node tells of its changes: how many it keeps, and the last ones."""
-    last = [[change["at"], change["sentence"][:120]] for change in changes[-MOST_CHANGES:]]
+    last = [[change["at"], change["sentence"][:120]] for change in changes[-MAX_CHANGES:]]
     return json.dumps({"count": len(changes), "last": last})
 
 
@@ -95,7 +95,7 @@ def parse_changes(text: str) -> tuple[int, list[tuple[float, str]]]:
         data = json_text.parse(text)
         last = [
             (json_text.time_of(at), one_line(str(sentence))[: describe_change.LONGEST])
-            for at, sentence in data["last"][:MOST_CHANGES]
+            for at, sentence in data["last"][:MAX_CHANGES]
         ]
         return int(data["count"]), last
     except (ValueError, TypeError, KeyError, OverflowError):

@@ -39,7 +39,7 @@ def remember(context: Context, host: Host) -> Verdict | None:
             album = replace(album, well_at=now, worked=worked)
         album = album.with_picture(picture, now)
         if album != context.once(baseline_diff.kept_album):
-            host.files.write(paths.PICTURES, album.dump(), 0o600)
+            host.files.write(paths.SNAPSHOTS, album.dump(), 0o600)
     if context.spec is not None:
         with contextlib.suppress(HostError):  # the next time
             _tell_cluster(context.spec, host, album, is_well=verdict is None or is_well(verdict))

@@ -25,10 +25,10 @@ def put_back(host: Host, path: Path, then: Picture, now: Picture) -> str:
 
     kept = ""
     if present is not None:
-        first = paths.TAKEN_BACK / path.relative_to("/")
+        first = paths.REVERTED_FILES / path.relative_to("/")
         copies = sum(name.startswith(f"{first.name}.") for name in host.files.names(first.parent))
         kept = f"{first}.{copies + 1}"
-        host.files.make_private_directory(paths.TAKEN_BACK)
+        host.files.make_private_directory(paths.REVERTED_FILES)
         host.systemd.execute("mkdir", "-p", str(first.parent))
         host.systemd.execute("cp", "-aT", "--backup=numbered", str(path), kept)
     if before is None:

@@ -1,6 +1,6 @@
 """The pictures that a node keeps: the last one whole, and the others as differences from it.
 
-They are one file, `paths.PICTURES`, which is written only when something has changed.
+They are one file, `paths.SNAPSHOTS`, which is written only when something has changed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from nodeagent.machine import json_text
 
 FORMAT = 1
 KEPT_S = 42 * 86400.0
-MOST_BYTES = 4_194_304  # of the file
+MAX_BYTES = 4_194_304  # of the file
 HISTORY_BYTES = 1_048_576  # of the differences in it
 
 

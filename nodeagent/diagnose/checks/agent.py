@@ -93,8 +93,7 @@ def _lock(facts: Facts) -> Iterator[Finding]:
     """
     holder = facts[AGENT]["lock_holder"]
     agent_pid = int(_unit(facts).get("MainPID") or 0)
-    sentence = facts[STATUS].get("sentence", "")
-    is_waiting = "another nodeagent to finish its round" in sentence
+    is_waiting = facts[STATUS].get("code") == "locked-by-other-process"
     if is_waiting and holder and holder["pid"] != agent_pid:
         yield Finding(
             cause=f"process {holder['pid']} holds the agent's lock: {holder['command'][:60]}",

@@ -21,7 +21,7 @@ def _backups(facts: Facts) -> Iterator[Finding]:
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
     is_unsent &= status_text.is_late(summary, summary.sent_at, now)
     if status_text.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
-        cause = f"backups: {status_text.sentence(summary, now)}"
+        cause = f"backups: {status_text.message(summary, now)}"
     elif "backups.before" in summary.trouble:
         cause = "the last backup lacks your files, for backups.before has failed"
     else:

@@ -59,10 +59,6 @@ LAST_RUN_S = 15.0  # a Consul that cannot start ends sooner
 ADMITTED_S = 40.0
 
 # Sentences of the step `secrets` about certificates; to renew one in good time is not among them.
-_OF_CERTIFICATES = (
-    r"^write \S+\.pem|^issue a certificate .*: (there is none|the one here)"
-    r"|certificate in \S+ (expired|is not valid)"
-)
 _NO_SERVER = r"No cluster leader|No known Consul servers|rpc error getting client"
 _TLS = r"cert/key pair|\.pem|x509|tls: |CA File|CA Path|certificate|parse PEM"
 
@@ -135,8 +131,13 @@ def _config(facts: Facts) -> Iterator[Finding]:
 
 def _changed_files(facts: Facts) -> Iterator[Finding]:
     """Name the file itself: of consul.json, the step first writes a copy for Consul to validate."""
-    for name, file in (("secrets", paths.CONSUL_KEYS), ("consul", paths.CONSUL_CONFIG)):
-        finding = blame_step(facts, name, rf"^write \S+/{file.name}")
+    findings = {
+        paths.CONSUL_KEYS: blame_step(facts, "secrets", paths.CONSUL_KEYS),
+        paths.CONSUL_CONFIG: blame_step(
+            facts, "consul", paths.CONSUL_CONFIG, paths.CONSUL_CANDIDATE
+        ),
+    }
+    for file, finding in findings.items():
         if finding:
             yield replace(finding, cause=f"{file} is not what the agent would write")
 
@@ -213,7 +214,7 @@ def _tls(facts: Facts) -> Iterator[Finding]:
     fix = ("date", wake_agent(facts))
     certificate = facts[CONSUL_FILES]["certificate"]
     left_s = certificate["not_after"] - facts[CLOCK]["now"] if certificate else 0
-    of_step = blame_step(facts, "secrets", _OF_CERTIFICATES)
+    of_step = blame_step(facts, "secrets", "certificate-invalid", paths.CONSUL_AUTHORITIES, file)
     if left_s < 0:
         yield blame(f"{subject} expired {-left_s / DAY_S:.1f} days ago", file, fix=fix)
     elif of_step:
@@ -344,7 +345,7 @@ def _http(facts: Facts) -> Iterator[Finding]:
         cause, fix = _why_silent(facts, agent.get("listener") or {})
         yield blame(cause, f"GET http://{paths.CONSUL_HTTP}/", fix=fix)
     elif paths.CONSUL_HTTP_PORT in ports_taken(facts):
-        another_consul = step_finding(facts, "consul", "^another Consul runs", CONSEQUENCES)
+        another_consul = step_finding(facts, "consul", ("other-consul-running",), CONSEQUENCES)
         yield another_consul or blame_port_holder(facts, paths.CONSUL_HTTP_PORT)
     elif http != "ok":
         # It follows from whatever else keeps Consul from running.
@@ -377,7 +378,7 @@ def _acl(facts: Facts) -> Iterator[Finding]:
     """This node's tokens are missing or unknown, and Consul refuses, or shows empty lists."""
     if not facts[SPEC].get("is_secured"):
         return
-    refusal = blame_step(facts, "secrets", r"^write \S+/tokens\.json") or _token_refusal(facts)
+    refusal = blame_step(facts, "secrets", paths.CONSUL_TOKENS) or _token_refusal(facts)
     if refusal:
         yield refusal
         return

@@ -244,7 +244,7 @@ def _gossip(facts: Facts) -> Iterator[Finding]:
 
     A keyring without this node's own key blocks the step `secrets`.
     """
-    wrong_keyring = step_finding(facts, "secrets", paths.CONSUL_KEYRING.name, CONSEQUENCES)
+    wrong_keyring = step_finding(facts, "secrets", ("other-gossip-key",), CONSEQUENCES)
     if wrong_keyring:
         yield wrong_keyring
         return
@@ -444,7 +444,7 @@ def _silent_servers(facts: Facts) -> tuple[set[str], str]:
 
 def _way_out(facts: Facts) -> str:
     """To recover is offered once the agent offers it, too."""
-    if "nodeagent recover" in str(find_step(facts, "quorum").get("sentence")):
+    if find_step(facts, "quorum").get("code") == "quorum-lost-for-good":
         return RECOVER
     return DIAGNOSE_THERE
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent import paths
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts.consul import CONSUL_LOG, CONSUL_STATUS
 from nodeagent.diagnose.facts.consul_cluster import CONSUL_AGENT, CONSUL_LED, ConsulAgent, OwnConsul
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
@@ -164,14 +165,14 @@ def remark(cause: str, *evidence: Evidence, fix: Fix = ()) -> Finding:
     return blame(cause, *evidence, fix=fix, severity="warn", explains=())
 
 
-def blame_step(facts: Facts, name: str, matching: str) -> Finding | None:
+def blame_step(facts: Facts, name: str, *about: ReasonCode | Path) -> Finding | None:
     """What a step says of Consul's files: the cause if Consul does not work, else a warning."""
     agent = facts.known(CONSUL_AGENT) or {}
     led = facts.known(CONSUL_LED) or {}
     is_refused = agent.get("errors", {}).get("self", "").startswith("4")
     is_broken = not agent.get("leader") or is_refused or led.get("token", "").startswith("4")
     explains = CONSEQUENCES if is_broken else ()
-    finding = step_finding(facts, name, matching, explains, is_broken=is_broken)
+    finding = step_finding(facts, name, about, explains, is_broken=is_broken)
     reason = reason_of_end(facts)
     if finding is None or not reason:
         return finding

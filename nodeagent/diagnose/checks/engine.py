@@ -16,7 +16,7 @@ from nodeagent.diagnose.checks import engine_config, engine_containers
 from nodeagent.diagnose.checks.engine_common import (
     APPLY,
     LIVE,
-    MOST_CHARACTERS,
+    MAX_CHARACTERS,
     RESTART,
     Commands,
     broken,
@@ -36,7 +36,7 @@ from nodeagent.diagnose.checks.engine_common import (
 from nodeagent.diagnose.facts.engine import CLASSIC, INFO, PING, line_time
 from nodeagent.diagnose.facts.engine_config import DATA_ROOT, ENGINE_SERVICE, PROGRAM, DataRoot
 from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.step_findings import step_findings
+from nodeagent.diagnose.step_findings import About, step_findings
 from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
 from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
@@ -314,7 +314,7 @@ def _store(facts: Facts) -> Iterator[Finding]:
     store = config(facts).get("cluster-store")
     if not port or not store:
         return
-    unwritten = list(step_findings(facts, "port", paths.ENGINE_ENVIRONMENT.name, ("swarm.*",)))
+    unwritten = list(step_findings(facts, "port", (paths.ENGINE_ENVIRONMENT,), ("swarm.*",)))
     yield from unwritten
     if not unwritten and not port["is_token_in_use"]:
         yield broken(
@@ -352,7 +352,9 @@ def _drop_in(facts: Facts) -> Iterator[Finding]:
     if not facts[CLASSIC]:
         return
     ours = str(paths.ENGINE_DROP_IN)
-    of_step = list(step_findings(facts, "port", f"{ours}|fd://", ("swarm.*",)))
+    of_step = list(
+        step_findings(facts, "port", (paths.ENGINE_DROP_IN, "no-socket-activation"), ("swarm.*",))
+    )
     service = facts[ENGINE_SERVICE]
     reload = ("systemctl daemon-reload", *RESTART)
     if of_step:
@@ -380,7 +382,7 @@ def _port(facts: Facts) -> Iterator[Finding]:
         cause = f"the Engine's certificate expired {days_over:.1f} days ago ({path})"
         yield broken(cause, f"openssl x509 -noout -dates -in {path}", fix=APPLY)
         return
-    subjects = f"certificate|{paths.ENGINE_TLS}|{paths.ENGINE_PORT_UNIT}"
+    subjects: About = (paths.ENGINE_TLS, paths.ENGINE_PORT_SOCKET, "engine-port-closed")
     files = f"the port's files: {path}, {paths.ENGINE_PORT_SOCKET}"  # the step may name neither
     for finding in step_findings(facts, "port", subjects, ("swarm.*",)):
         yield replace(finding, evidence=(*finding.evidence, files))
@@ -396,7 +398,7 @@ def _warnings(facts: Facts) -> Iterator[Finding]:
         one_line = " ".join(warning_text.split())
         text = one_line.removeprefix("WARNING: ").rstrip(".")
         if not (is_classic and "external k/v store" in text):  # a classic Swarm has to have one
-            yield note(cause=f"the Engine warns: {text}"[:MOST_CHARACTERS])
+            yield note(cause=f"the Engine warns: {text}"[:MAX_CHARACTERS])
 
 
 def _proxy(facts: Facts) -> Iterator[Finding]:

@@ -34,7 +34,7 @@ RESTART = ("systemctl restart docker.service",)
 START = ("systemctl reset-failed docker.service", *RESTART)  # also where it gave up on starting
 APPLY = ("nodeagent resume", "nodeagent apply")  # have the agent put back what is its own
 LIVE = ("eng.socket",)  # what a check requires that judges a running Engine's answers
-MOST_CHARACTERS = 130  # of a cause that quotes others
+MAX_CHARACTERS = 130  # of a cause that quotes others
 
 
 def is_running(facts: Facts) -> bool:

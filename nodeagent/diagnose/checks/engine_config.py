@@ -22,7 +22,7 @@ from nodeagent.diagnose.checks.daemon_json_values import (
 from nodeagent.diagnose.checks.engine_common import (
     APPLY,
     FILE,
-    MOST_CHARACTERS,
+    MAX_CHARACTERS,
     RESTART,
     Commands,
     config,
@@ -52,7 +52,7 @@ from nodeagent.diagnose.facts.engine_config import (
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
 from nodeagent.diagnose.safe_advice import set_aside
-from nodeagent.diagnose.step_findings import find_step, step_findings
+from nodeagent.diagnose.step_findings import About, find_step, step_findings
 from nodeagent.machine import dockerd_flags
 from nodeagent.machine.model import JsonObject
 from nodeagent.spec import daemon_json_rules, daemon_json_schema, engine_options
@@ -170,7 +170,7 @@ def _type(facts: Facts) -> Iterator[Finding]:
     for key, value in config(facts).items():
         if key in TYPE_OF and value is not None:
             for fault in _type_faults(key, value):
-                yield _prevents_start(facts, f"{fault[:MOST_CHARACTERS]} ({FILE})")
+                yield _prevents_start(facts, f"{fault[:MAX_CHARACTERS]} ({FILE})")
 
 
 def _type_faults(key: str, value: Any) -> Iterator[str]:
@@ -378,7 +378,7 @@ def _take_out(key: str, place: str) -> Commands:
 
 # What the step `engine` says of its record, of options that it took back, and of those that a
 # classic Swarm needs and the owner has changed.
-OF_OWN_OPTIONS = r"which options are nodeagent's|its last good options|^(tls|cluster-)\S+ is .* by "
+OF_OWN_OPTIONS: About = ("options-record-damaged", "options-rolled-back", "classic-option-conflict")
 
 
 def _applied(facts: Facts) -> Iterator[Finding]:

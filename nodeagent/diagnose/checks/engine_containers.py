@@ -6,14 +6,13 @@ of the Engine makes most of it anew.
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterator
 
 from nodeagent import paths
 from nodeagent.diagnose.checks.engine_common import (
     LIVE,
-    MOST_CHARACTERS,
+    MAX_CHARACTERS,
     RESTART,
     Commands,
     broken,
@@ -44,7 +43,7 @@ from nodeagent.diagnose.step_findings import find_step
 from nodeagent.machine.dockerd_flags import NETWORK_STORE
 from nodeagent.spec import engine_options
 
-MOST_RESTARTS = 4  # that may be a coincidence; with more, a container ends again and again
+MAX_RESTARTS = 4  # that may be a coincidence; with more, a container ends again and again
 STARTING_S = 60.0  # a port that is younger may belong to a container that is just starting
 
 
@@ -186,14 +185,14 @@ def _loops(facts: Facts) -> Iterator[Finding]:
     Their restart policy has the Engine start them for ever. The cause is in the container.
     """
     for container in facts[LOOPS]:
-        if container["restarts"] < MOST_RESTARTS:
+        if container["restarts"] < MAX_RESTARTS:
             continue
         reason = container["error"] or f"exit status {container['status']}"
         if container["is_killed"]:
             reason = "out of memory"
         name = container["name"]
         yield warning(
-            cause=f"container {name} keeps exiting: {reason}"[:MOST_CHARACTERS],
+            cause=f"container {name} keeps exiting: {reason}"[:MAX_CHARACTERS],
             evidence=(f"docker inspect {name}: RestartCount {container['restarts']}",),
             fix=(f"docker logs --tail 20 {shlex.quote(name)}",),
         )
@@ -238,10 +237,9 @@ def _logs(facts: Facts) -> Iterator[Finding]:
             evidence=(log["path"],),
             fix=(f"docker inspect --format '{{{{.HostConfig.LogConfig}}}}' {name}",),
         )
-    sentence = find_step(facts, "engine").get("sentence", "")
-    older = re.search(r"\d+ containers are older and keep .*", sentence)
-    if older:
-        cause = older[0][:MOST_CHARACTERS]
+    step = find_step(facts, "engine")
+    if step.get("code") == "older-log-settings":
+        cause = step.get("detail", step["sentence"])[:MAX_CHARACTERS]
         yield note(cause=cause, fix=("docker ps --all",))
 
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
-from nodeagent.diagnose.facts.network import MOST_RULES, Firewall, nft_row
+from nodeagent.diagnose.facts.network import MAX_RULES, Firewall, nft_row
 from nodeagent.machine.model import JsonObject
 
-MOST_DEPTH = 20  # of chains that lead to one another: some do so in a circle
+MAX_DEPTH = 20  # of chains that lead to one another: some do so in a circle
 LEGACY = "iptables-legacy"
 
 
@@ -122,7 +122,7 @@ class _Walk:
 
     def through(self, name: str, depth: int = 0) -> Decision:
         """Return what a chain decides, with those that its rules lead to; `depth` counts these."""
-        if name not in self.chains or depth >= MOST_DEPTH:
+        if name not in self.chains or depth >= MAX_DEPTH:
             return UNDECIDED
         rules = self.chains[name].rules
         for rule in rules:
@@ -131,7 +131,7 @@ class _Walk:
             decision = self._decide(rule, depth)
             if decision is not None:
                 return decision
-        if len(rules) >= MOST_RULES:
+        if len(rules) >= MAX_RULES:
             return ACCEPTED  # maybe: the rest of the chain was not read
         return UNDECIDED
 

@@ -22,7 +22,7 @@ from nodeagent.steps.node.dns import ADDRESS
 LIVE = ("unit.docker", "eng.socket")
 JUST_ENDED_S = 10.0  # somebody, or the Engine, may be about to start it again
 JUST_BEGUN_S = 20.0  # its program may not listen yet
-MOST_RESTARTS = 2  # that may be a coincidence
+MAX_RESTARTS = 2  # that may be a coincidence
 LONGEST_ERROR = 200
 IF_MEANT = "if it is meant to be so: nodeagent changes --remember"
 
@@ -106,7 +106,7 @@ def _trouble(container: Container) -> str:
     reason = f"exit status {container['exit_code']}"
     if container["is_killed"]:
         reason = "out of memory"
-    if state == "restarting" and container["restarts"] > MOST_RESTARTS and container["did_run"]:
+    if state == "restarting" and container["restarts"] > MAX_RESTARTS and container["did_run"]:
         return f"keeps exiting: {reason}"
     has_failed = container["exit_code"] and (is_a_server or container["policy"] != "no")
     if state == "exited" and (is_to_stay or (container["did_run"] and has_failed)):

@@ -512,6 +512,9 @@ def _modules(facts: Facts) -> Iterator[Finding]:
         )
 
 
+_ACCOUNTING_OFF = ("memory-accounting-off", "swap-accounting-off")
+
+
 def _cgroup(facts: Facts) -> Iterator[Finding]:
     """Find limits of containers that do nothing because the kernel does not count.
 
@@ -528,8 +531,8 @@ def _cgroup(facts: Facts) -> Iterator[Finding]:
             fix=("mount -t cgroup2 none /sys/fs/cgroup",),
             explains=("unit.*", "eng.*", "consul.*", "swarm.*"),
         )
-    elif step.get("state") == "done" and "accounting is off" in step["sentence"]:
-        is_harmless = step["sentence"].startswith("swap") or kernel["is_container"]
+    elif step.get("state") == "done" and step.get("code") in _ACCOUNTING_OFF:
+        is_harmless = step["code"] == "swap-accounting-off" or kernel["is_container"]
         report = note if is_harmless else warning
         yield report(cause=step["sentence"][:MAX_CAUSE], evidence=("nodeagent plan: kernel",))
     else:

@@ -6,6 +6,7 @@ What is judged is the fact `net.dns`. docs/services.md says who is asked for whi
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.diagnose.facts.network import PEERS, RESOLVER, Resolver
@@ -14,7 +15,7 @@ from nodeagent.diagnose.step_findings import step_findings
 from nodeagent.steps.node.dns import RESOLV_CONF
 
 # The changes by which the step `dns` has names reach Consul again.
-WAY_TO_CONSUL = f"^(re)?start {paths.DNS_UNIT}|^write {RESOLV_CONF}"
+WAY_TO_CONSUL = (paths.UNITS / paths.DNS_UNIT, Path(RESOLV_CONF))
 
 
 def _dns(facts: Facts) -> Iterator[Finding]:

@@ -39,7 +39,7 @@ from nodeagent.steps.records.drain_records import ASKED, LEAVE
 from nodeagent.steps.swarm import swarm_nodes
 
 DAY_S = 86_400.0
-MOST_NAMES = 4  # of nodes that one finding lists
+MAX_NAMES = 4  # of nodes that one finding lists
 ALL = ("swarm.*", "ag.status")
 broken = partial(Finding, explains=ALL)  # this node can do nothing in its Swarm
 OPEN = "have the provider's firewall let UDP 4789 and TCP and UDP 7946 through between all nodes"
@@ -250,7 +250,7 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
             )
     down = [node for node in nodes if swarm_nodes.is_missing(node["state"])]
     if down:
-        named = down[:MOST_NAMES]
+        named = down[:MAX_NAMES]
         names = [f"{node['name']} ({node['state']})" for node in named]
         lines = [f"docker node ls: {node['name']} {node['state']}" for node in named]
         yield warning(
@@ -344,7 +344,7 @@ def _parted(evidence: dict[str, str], effect: str, fix: str) -> Finding:
         names += f" and {len(nodes) - 3} more"
     return Finding(
         cause=f"containers here and on {names} {effect}",
-        evidence=tuple(evidence.values())[:MOST_NAMES],
+        evidence=tuple(evidence.values())[:MAX_NAMES],
         fix=(fix,),
         confidence="likely",
     )
@@ -362,7 +362,7 @@ def _containers(facts: Facts) -> Iterator[Finding]:
                 evidence=(f"/proc/{container['pid']}/stat: state T",),
                 fix=(f"kill -CONT {int(container['pid'])}",),
             )
-    not_running = step_finding(facts, "swarm", r"^(run |start )?container ", ALL, is_broken=True)
+    not_running = step_finding(facts, "swarm", ("container-not-running",), ALL, is_broken=True)
     if not_running:
         yield not_running
 

@@ -271,13 +271,13 @@ def _agent(facts: Facts) -> Iterator[Finding]:
             evidence=(f"systemctl is-enabled {unit}: disabled",),
             fix=(f"systemctl enable {unit}",),
         )
-    farewell = facts[UNITS].get(paths.FAREWELL_UNIT, {}).get("ActiveState")
+    farewell = facts[UNITS].get(paths.SHUTDOWN_DRAIN_UNIT, {}).get("ActiveState")
     has_made_a_round = (facts.known(STATUS) or {}).get("state") in ("ready", "paused")
     is_due = facts.is_active(unit) and has_made_a_round and facts.known(MODE) == "native"
     if is_due and farewell in ("inactive", "failed"):
         yield warning(
-            cause=f"{paths.FAREWELL_UNIT} is not active: a shutdown would move no tasks first",
-            evidence=(f"journalctl -b -u {paths.FAREWELL_UNIT} says why",),
+            cause=f"{paths.SHUTDOWN_DRAIN_UNIT} is not active: a shutdown would move no tasks first",
+            evidence=(f"journalctl -b -u {paths.SHUTDOWN_DRAIN_UNIT} says why",),
             fix=(f"systemctl restart {unit}",),
         )
 
@@ -286,7 +286,7 @@ def _network(facts: Facts) -> Iterator[Finding]:
     """Both run once and stay active. The agent starts them where that is all that is missing."""
     for unit, name, explains in (
         (paths.DNS_UNIT, "the unit for DNS", ("host.dns", "consul.dns", "eng.dns", "ag.status")),
-        (paths.GUARD_UNIT, "the unit that guards the metadata service", ("ag.status",)),
+        (paths.METADATA_BLOCK_UNIT, "the unit that guards the metadata service", ("ag.status",)),
     ):
         properties = facts[UNITS].get(unit, {})
         has_failed = properties.get("ActiveState") == "failed"

@@ -27,7 +27,7 @@ from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.spec.address import kept_address
-from nodeagent.spec.metadata import known
+from nodeagent.spec.metadata import from_cache
 from nodeagent.spec.spec import Spec, load
 
 Properties = dict[str, str]  # of a unit, by their names in `systemctl show`
@@ -45,8 +45,8 @@ UNITS = (
     paths.AGENT_UNIT,
     paths.IDENTITY_UNIT,
     paths.DNS_UNIT,
-    paths.GUARD_UNIT,
-    paths.FAREWELL_UNIT,
+    paths.METADATA_BLOCK_UNIT,
+    paths.SHUTDOWN_DRAIN_UNIT,
     paths.CONSUL_UNIT,
     paths.SYSTEM_ENGINE_UNIT,
     paths.ENGINE_UNIT,
@@ -153,15 +153,13 @@ class Context:
         """
         spec = load(paths.SPEC, Spec)
         metadata = self.probes.read(str(paths.METADATA))
-        spec = known(spec, metadata)
+        spec = from_cache(spec, metadata)
         is_in_engine = (
             self.mode == "classic"
             or self.has(paths.SYSTEM_ENGINE_AT_BOOT)
             or self.has(paths.CONSUL_IN_ENGINE)
         )
-        if spec.consul.runtime == "binary" or is_in_engine:
-            return spec
-        return replace(spec, consul=replace(spec.consul, runtime="unit"))
+        return spec if is_in_engine else spec.with_consul_under_systemd()
 
     @functools.cached_property
     def spec(self) -> Spec | None:

@@ -28,7 +28,7 @@ from nodeagent.machine.stored_containers import StoredContainer
 from nodeagent.spec.address import NoAddress, cluster_address
 from nodeagent.steps.node.resolv_conf import servers_in
 
-MOST_TRIALS = 100  # of one kind
+MAX_TRIALS = 100  # of one kind
 NAMES_S = 4.0
 CONNECT_S = (0.4, 1.6)  # the second try outlasts a packet that was lost
 APT = "apt-get update"
@@ -44,7 +44,7 @@ SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/
 _FSTAB_PLACE = re.compile(r"(?m)^\s*[^#\s]\S*\s+(/\S*)\s(?!.*noauto)")
 _USER = re.compile(r"(?m)^([^:]+):[^:]*:(\d+):(\d+):")  # passwd(5)
 IN_CONTAINER = "in "  # begins the name of a trial of names that is made as a container
-MOST_NETWORKS = 3  # in each of which one container looks up a name
+MAX_NETWORKS = 3  # in each of which one container looks up a name
 # $1 is a container's resolv.conf, $2 its process, $3 the name.
 _LOOK_UP_INSIDE = """
 mount --bind "$1" /etc/resolv.conf || exit 0
@@ -68,7 +68,7 @@ def _tried(
     """Make those of these trials that are due; `try_all` says of each what is wrong, or ""."""
     expected = context.once(well).worked
     due = [name for name in names if context.comparison.tries_all or name in expected]
-    troubles = try_all(due[:MOST_TRIALS]) if due else {}
+    troubles = try_all(due[:MAX_TRIALS]) if due else {}
     return {
         "worked": [name for name, trouble in troubles.items() if not trouble],
         "failed": {name: why for name, why in troubles.items() if why and name in expected},
@@ -127,7 +127,7 @@ def _askers(context: Context, host: str) -> dict[str, StoredContainer]:
         networks = " ".join(named[name]["networks"])
         if networks not in ("", "host", "none"):
             by_networks.setdefault(networks, name)
-    return {name: named[name] for name in list(by_networks.values())[:MOST_NETWORKS]}
+    return {name: named[name] for name in list(by_networks.values())[:MAX_NETWORKS]}
 
 
 def _look_up_inside(context: Context, container: StoredContainer, host: str) -> str:

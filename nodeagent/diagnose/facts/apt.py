@@ -11,7 +11,7 @@ from nodeagent.machine.probe_protocol import Probes
 DIRECTORIES = ("/var/lib/apt/lists", "/var/cache/apt")
 UPDATE_S = 10.0
 HOOK_S = 3.0
-MOST_HOOKS = 3
+MAX_HOOKS = 3
 HOOKS = tuple(
     f"APT::Update::{name}" for name in ("Pre-Invoke", "Post-Invoke", "Post-Invoke-Success")
 )
@@ -63,9 +63,7 @@ def update_trouble(probes: Probes, since: float) -> str:
         changed = probes.run(*search, timeout_s=UPDATE_S).splitlines()
         script = ("sh", "-c", _UPDATE, "sh", "changed" if changed else "")
         probes.run("unshare", "--mount", *script, timeout_s=UPDATE_S)
-        troubles = (
-            _hook_trouble(probes, *each) for each in _hooks_in(probes, changed)[:MOST_HOOKS]
-        )
+        troubles = (_hook_trouble(probes, *each) for each in _hooks_in(probes, changed)[:MAX_HOOKS])
         return next(filter(None, troubles), "")
     except HostError as error:
         return " ".join(error.cause.split())[:600]

@@ -22,7 +22,7 @@ from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
 from nodeagent.steps.records.kv_keys import Keys
 
-MOST_CHANGES = 200  # of each kind, in the facts
+MAX_CHANGES = 200  # of each kind, in the facts
 EARLIER_SUBJECTS = ("file", "package")  # whose changes may show only when a program starts again
 
 
@@ -51,9 +51,9 @@ NO_CHANGES: Changes = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
 def kept_album(context: Context) -> Album:
     """Return the pictures that this node has kept."""
     if not context.probes.is_root():
-        raise PermissionError(1, "", str(paths.PICTURES))
+        raise PermissionError(1, "", str(paths.SNAPSHOTS))
     with contextlib.suppress(HostError):
-        return Album.parse(context.probes.read(str(paths.PICTURES), snapshot_history.MOST_BYTES))
+        return Album.parse(context.probes.read(str(paths.SNAPSHOTS), snapshot_history.MAX_BYTES))
     return Album()
 
 
@@ -111,7 +111,7 @@ def _changes(context: Context) -> Changes:
             found["since"].append({**change_report.told(difference, 0, 0), "take_back": []})
         return found
     kept = context.once(kept_album)
-    found["since"] = change_report.since(kept, before.at, now)[:MOST_CHANGES]
+    found["since"] = change_report.since(kept, before.at, now)[:MAX_CHANGES]
     until_well = replace(kept, pages=tuple(page for page in kept.pages if page.at <= before.at))
     latest = {
         (change["subject"], change["name"]): change for change in change_report.kept(until_well)
@@ -120,7 +120,7 @@ def _changes(context: Context) -> Changes:
         latest.pop((change["subject"], change["name"]), None)
     earlier = [change for change in latest.values() if change["subject"] in EARLIER_SUBJECTS]
     earlier = [change for change in earlier if change["topic"]]
-    found["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MOST_CHANGES:]
+    found["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MAX_CHANGES:]
     return found
 
 

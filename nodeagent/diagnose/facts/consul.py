@@ -18,8 +18,8 @@ from nodeagent.machine import consul_api, consul_log, json_text
 from nodeagent.machine.consul_api import section
 from nodeagent.machine.probe_protocol import Probes
 
-MOST_ENTRIES = 60  # of the log
-MOST_TIMES = 5  # of each entry
+MAX_ENTRIES = 60  # of the log
+MAX_TIMES = 5  # of each entry
 _NEVER = "0001-01-01T00:00:00Z"  # as Go and Docker write a time that is not set
 
 LogLine = tuple[float, str]  # when it was logged, in s since 1970, and the line
@@ -57,7 +57,7 @@ class LogEntry(TypedDict):
     text: str
     count: int
     at: float  # when last, in s since 1970
-    times: list[int]  # the last MOST_TIMES
+    times: list[int]  # the last MAX_TIMES
 
 
 class ConsulLog(TypedDict, total=False):
@@ -241,9 +241,9 @@ def _summary(lines: Iterable[LogLine], path: str, *, is_up: bool) -> ConsulLog:
             "at": round(logged_at, 3),
             "text": message,
             "count": earlier["count"] + 1 if earlier else 1,
-            "times": [*earlier_times, round(logged_at)][-MOST_TIMES:],
+            "times": [*earlier_times, round(logged_at)][-MAX_TIMES:],
         }
-    latest = list(entries.values())[-MOST_ENTRIES:]
+    latest = list(entries.values())[-MAX_ENTRIES:]
     return {"path": path, "is_up": is_up, "last": logged_at, "entries": latest}
 
 

@@ -30,12 +30,12 @@ PING_TIMEOUT_S = 1.1  # longer than a busy machine takes: an Engine that is late
 CALL_TIMEOUT_S = 0.6
 DNS_TIMEOUT_S = 0.35
 JOURNAL_LINES = 200
-MOST_LINES = 60  # of the Engine's log
-MOST_CHARACTERS = 400  # of each of these lines
-MOST_INSPECTED = 5  # containers, each with a call of its own
-MOST_SERVERS = 2  # of DNS: each is asked twice
-MOST_RULES = 50
-MOST_LOGS = 3
+MAX_LINES = 60  # of the Engine's log
+MAX_CHARACTERS = 400  # of each of these lines
+MAX_INSPECTED = 5  # containers, each with a call of its own
+MAX_SERVERS = 2  # of DNS: each is asked twice
+MAX_RULES = 50
+MAX_LOGS = 3
 PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
 BIG_LOG_BYTES = 1 << 30
 STARTING = ("Starting docker.service", "Starting Docker ")  # systemd's words
@@ -178,8 +178,8 @@ def _log(context: Context) -> Log:
         if "Got signal to reload" in line:
             reloaded_s = max(reloaded_s, line_time(line))
         if not QUIET_LINE.search(line):
-            trouble.append(line[:MOST_CHARACTERS])
-    return {"lines": trouble[-MOST_LINES:], "reloaded_s": reloaded_s}
+            trouble.append(line[:MAX_CHARACTERS])
+    return {"lines": trouble[-MAX_LINES:], "reloaded_s": reloaded_s}
 
 
 # -- containers
@@ -211,7 +211,7 @@ def _loops(context: Context) -> list[Ending]:
         is_restarting = container.get("State") == "restarting"
         if is_restarting or YOUNG.match(status):
             suspects.append(container["Id"])
-    return [_how_it_ended(context, id_) for id_ in suspects[:MOST_INSPECTED]]
+    return [_how_it_ended(context, id_) for id_ in suspects[:MAX_INSPECTED]]
 
 
 def _how_it_ended(context: Context, id_: str) -> Ending:
@@ -287,7 +287,7 @@ def _logs(context: Context) -> list[BigLog]:
                 sizes.append((stat.size_bytes, path))
     sizes.sort(reverse=True)
     logs = []
-    for size_bytes, path in sizes[:MOST_LOGS]:
+    for size_bytes, path in sizes[:MAX_LOGS]:
         id_, _, _ = path.removeprefix(f"{folder}/").partition("/")
         container = as_object(context.text(f"{folder}/{id_}/{CONTAINER_FILE}"))
         name = _text(container, "Name").lstrip("/") or id_[:12]
@@ -328,7 +328,7 @@ def _firewall(context: Context) -> Chains:
     return {
         "chains": sorted(chains),
         "jumps": sorted(jumps),
-        "masqueraded": masqueraded[:MOST_RULES],
+        "masqueraded": masqueraded[:MAX_RULES],
     }
 
 
@@ -393,7 +393,7 @@ def _dns(context: Context) -> dict[str, str]:
     if not isinstance(servers, list):
         return {}
     answers = {}
-    for server in servers[:MOST_SERVERS]:
+    for server in servers[:MAX_SERVERS]:
         try:
             is_loopback = ipaddress.ip_address(server).is_loopback
         except ValueError:

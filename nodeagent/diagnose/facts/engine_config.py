@@ -33,7 +33,7 @@ SECRET = re.compile(r"(?i)token|secret|passw|credential|api-?key|proxy")
 FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")
 
 CLOCK_TOLERANCE_S = 1.0  # between a file's time and systemd's, which come from two clocks
-MOST_CHARACTERS = 400  # of the Engine's words on its file
+MAX_CHARACTERS = 400  # of the Engine's words on its file
 
 
 # -- daemon.json
@@ -246,7 +246,7 @@ def _refusal(context: Context, program: Path, version: str) -> str | None:
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time
             return None
-        return error.cause[:MOST_CHARACTERS]
+        return error.cause[:MAX_CHARACTERS]
     return ""
 
 
@@ -285,7 +285,7 @@ def _record(context: Context) -> Applied:
         record = engine_options.Record.parse(context.probes.read(str(paths.ENGINE_RECORD)))
     except ValueError:  # the step `engine` says so
         return {"options": {}, "since": 0.0, "is_busy": False}
-    is_busy = bool(record.trial) or context.has(paths.RESTART_PENDING)
+    is_busy = bool(record.trial) or context.has(paths.ENGINE_RESTART_PENDING)
     return {"options": masked(record.options), "since": record.since, "is_busy": is_busy}
 
 

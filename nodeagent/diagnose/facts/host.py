@@ -27,9 +27,9 @@ from nodeagent.steps.node import data_disks, kernel
 
 JOURNAL = "/var/log/journal"
 SHORT = 0.1  # the share of free space below which what takes it is looked for
-MOST_DESCRIPTORS = 20_000  # of open files that are looked at
-MOST_DELETED = 5
-MOST_FILES = 500  # that are looked at in each directory of logs
+MAX_DESCRIPTORS = 20_000  # of open files that are looked at
+MAX_DELETED = 5
+MAX_FILES = 500  # that are looked at in each directory of logs
 # Files that daemons of a node write to all the time: the latest shows how late it is at least.
 WRITTEN = (
     f"{JOURNAL}/*/system.journal",
@@ -137,9 +137,9 @@ def _containerd_root(context: Context) -> str:
 def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
     """Return path and size in bytes of the three biggest, of containers, journal and /var/log."""
     logs = (
-        *probes.glob(f"{engine_root}/containers/*/*.log")[:MOST_FILES],
-        *probes.glob(f"{JOURNAL}/*/*.journal")[:MOST_FILES],
-        *probes.glob("/var/log/*")[:MOST_FILES],
+        *probes.glob(f"{engine_root}/containers/*/*.log")[:MAX_FILES],
+        *probes.glob(f"{JOURNAL}/*/*.journal")[:MAX_FILES],
+        *probes.glob("/var/log/*")[:MAX_FILES],
     )
     sizes = []
     for path in logs:
@@ -168,14 +168,14 @@ def _deleted(context: Context) -> list[DeletedFile]:
     if not any(map(_is_short, _places(context).values())):
         return []
     sizes = []
-    for descriptor in context.probes.glob("/proc/[0-9]*/fd/*")[:MOST_DESCRIPTORS]:
+    for descriptor in context.probes.glob("/proc/[0-9]*/fd/*")[:MAX_DESCRIPTORS]:
         with contextlib.suppress(HostError, PermissionError):  # not ours to see
             file = context.probes.stat(descriptor)
             if file and file.link.endswith(" (deleted)") and not file.link.startswith("/memfd:"):
                 sizes.append((file.size_bytes, descriptor, file.link.removesuffix(" (deleted)")))
     sizes.sort(reverse=True)
     files = [
-        _deleted_file(context, descriptor, path) for _, descriptor, path in sizes[:MOST_DELETED]
+        _deleted_file(context, descriptor, path) for _, descriptor, path in sizes[:MAX_DELETED]
     ]
     return [file for file in files if file is not None]
 

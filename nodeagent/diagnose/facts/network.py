@@ -26,7 +26,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.spec.address import NoAddress, cluster_address
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.resolv_conf import MOST_SERVERS, STUB_SERVERS, asks_resolved, servers_in
+from nodeagent.steps.node.resolv_conf import MAX_SERVERS, STUB_SERVERS, asks_resolved, servers_in
 
 T = TypeVar("T")
 Place = tuple[str, int]  # an address and a TCP port
@@ -50,8 +50,8 @@ PORTS = (
 SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # whom Consul saw last
 GOSSIP_PORTS = (paths.CONSUL_GOSSIP_PORT, 7946)  # Consul's and the Engines'
 BRIDGE_NAMES = ("docker", "br-")  # how those of Docker's bridges begin
-MOST_PEERS = 12  # machines that are asked
-MOST_RULES = 200  # of a chain: some have thousands of addresses to shut out
+MAX_PEERS = 12  # machines that are asked
+MAX_RULES = 200  # of a chain: some have thousands of addresses to shut out
 UPSTREAM_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"  # whom systemd-resolved asks itself
 REJECTS = 0x200  # linux/route.h, RTF_REJECT
 COMPLETE = 0x2  # linux/if_arp.h, ATF_COM: the machine has answered for its address
@@ -229,12 +229,12 @@ def _output_of(probes: Probes, command: str) -> str:
 
 
 def _first_of_each(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
-    """Return the first MOST_RULES of each chain."""
+    """Return the first MAX_RULES of each chain."""
     chains: dict[str, list[T]] = {}
     for rule in rules:
         name = chain_of(rule)
         rules_of_chain = chains.setdefault(name, [])
-        if len(rules_of_chain) < MOST_RULES:
+        if len(rules_of_chain) < MAX_RULES:
             rules_of_chain.append(rule)
     return list(itertools.chain.from_iterable(chains.values()))
 
@@ -303,7 +303,7 @@ def _peers(context: Context) -> Peers:
     server_ports = [paths.CONSUL_RPC_PORT]
     if context.mode == "native":
         server_ports.append(2377)
-    asked_machines = machines[:MOST_PEERS]
+    asked_machines = machines[:MAX_PEERS]
     places = [
         *itertools.product(asked_machines, GOSSIP_PORTS),
         *itertools.product(servers, server_ports),
@@ -427,7 +427,7 @@ def _askable(servers: Iterable[str]) -> list[str]:
     not_owners = (dns.ADDRESS, *STUB_SERVERS)
     owners_servers = [server for server in servers if server not in not_owners]
     without_zone = [server for server in owners_servers if "%" not in server]
-    return without_zone[:MOST_SERVERS]
+    return without_zone[:MAX_SERVERS]
 
 
 def _dns_answer(probes: Probes, server: str) -> str:

@@ -21,9 +21,9 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 
 SPACES = "/run/docker/netns"  # the Engine's network namespaces, an overlay network's with a hyphen
-MOST_WAYS = 30  # that are tried: each is one node in one network
-MOST_DEEP_WAYS = 200
-MOST_ENDS = 3  # that are tried on each of them
+MAX_WAYS = 30  # that are tried: each is one node in one network
+MAX_DEEP_WAYS = 200
+MAX_ENDS = 3  # that are tried on each of them
 SMALL = 500  # bytes: what every network carries
 SIZES = (1410, 1400, 1350, 1230)  # what VXLAN leaves of the MTUs that clouds and tunnels have
 HEADERS = 28  # bytes of IP's and ICMP's
@@ -51,12 +51,12 @@ def _overlay(context: Context) -> JsonObject:
     """
     probes = context.probes
     ends = _ends(context) if probes.stat(SPACES) else {}  # which only root may ask
-    asked = sorted(ends)[: MOST_DEEP_WAYS if context.is_deep else MOST_WAYS]
+    asked = sorted(ends)[: MAX_DEEP_WAYS if context.is_deep else MAX_WAYS]
     errors: list[HostError] = []
 
     def reached(name: str) -> JsonObject:
         try:
-            return _reached(probes, ends[name][:MOST_ENDS])
+            return _reached(probes, ends[name][:MAX_ENDS])
         except HostError as error:
             errors.append(error)
             return {}

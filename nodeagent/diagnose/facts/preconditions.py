@@ -7,10 +7,10 @@ broken node looks well; if it stops too early, a node that boots slowly looks br
 
 from __future__ import annotations
 
-import re
-from typing import TypedDict, cast
+from typing import Any, TypedDict, cast
 
 from nodeagent import paths
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts import Context, Properties, Source, as_object, since_boot_s
 from nodeagent.errors import HostError, SpecError
 
@@ -48,11 +48,13 @@ class AgentStatus(TypedDict, total=False):
 
     state: str
     sentence: str
+    step: str  # the one that the sentence is about; "" on a ready node
+    code: ReasonCode  # that step's
     paused: str  # since when, by whom and why
     began: float  # in s since 1970, as `updated` is
     updated: float
     ready_s: float | None  # how long it took; None: it has not been ready yet
-    steps: dict[str, dict[str, str]]
+    steps: dict[str, Any]  # each like a StepRow of facts/steps.py
 
 
 class Clock(TypedDict):
@@ -74,7 +76,7 @@ def _spec(context: Context) -> SpecFacts:
     try:
         spec = context.load_spec()
     except SpecError as error:
-        return {"problem": error.sentence}
+        return {"problem": error.message}
     # `provider=…` is for a cloud's API, and has a token of it.
     addresses_to_join = [entry for entry in spec.join if not entry.startswith("provider=")]
     return {
@@ -149,18 +151,19 @@ def _agent_progress(status: AgentStatus, clock: Clock) -> Progress:
         is_fresh = is_fresh and agent_age_s < STUCK_S
     waits_for = ""
     if is_young or is_fresh:
-        waits_for = _awaited(status.get("sentence", ""))
+        waits_for = _awaited(status)
     return {"is_coming_up": is_young, "waits_for": waits_for}
 
 
-def _awaited(sentence: str) -> str:
-    """Return what the agent's sentence says of its wait, to stand behind "waits for"."""
-    if sentence in ("", "starting"):
+def _awaited(status: AgentStatus) -> str:
+    """Return what the agent waits for, to stand behind "waits for"."""
+    if status.get("state", "starting") == "starting":
         return "the agent's first round"
-    waiting = re.fullmatch(r"waiting at (\w+): (.*)", sentence, flags=re.DOTALL)
-    if waiting:
-        return f"{waiting[2]} (step {waiting[1]})"
-    return f"the agent, which is {sentence}"
+    name = status.get("step", "")
+    step = status.get("steps", {}).get(name, {})
+    if step.get("state") == "waiting":
+        return f"{step['sentence']} (step {name})"
+    return f"the agent, which is {status.get('sentence', '')}"
 
 
 def _moving_unit(context: Context, uptime_s: float) -> str:

@@ -17,7 +17,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine.model import Interface
 from nodeagent.machine.probe_protocol import Stage, Way
 
-MOST_WAYS = 20  # each that is closed takes its time-out
+MAX_WAYS = 20  # each that is closed takes its time-out
 # How the Engine passes a port on: the address that it is published at, the port, the container.
 _PASSED_ON = re.compile(
     r"(?m)^-A DOCKER(?:-INGRESS)? (?:-d (\S+)/32 )?.*-p tcp .*--dport (\d+) "
@@ -65,7 +65,7 @@ def ways(context: Context, own_address: str, titles: Mapping[str, str]) -> dict[
 def rehearse(context: Context, own_address: str, due: Mapping[str, Way]) -> dict[str, str]:
     """Return what is wrong with each way, or ""; nothing where the rules cannot be copied."""
     card = next(each for each in context.addresses if each.address.startswith(f"{own_address}/"))
-    tried = dict(list(due.items())[:MOST_WAYS])
+    tried = dict(list(due.items())[:MAX_WAYS])
     used = {way.bridge for way in tried.values()}
     bridges = {each.name: each.address for each in context.addresses if each.name in used}
     settings = ["net/ipv4/ip_forward"]

@@ -11,6 +11,7 @@ import threading
 from typing import TypedDict, cast
 
 from nodeagent import paths
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts import TOTAL_TIMEOUT_S, Context, Source
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import JsonObject
@@ -26,6 +27,9 @@ class StepRow(TypedDict, total=False):
     sentence: str
     fix: str
     notice: str
+    detail: str
+    code: ReasonCode
+    subject: str
 
 
 def _steps(context: Context) -> list[StepRow]:

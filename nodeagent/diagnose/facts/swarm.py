@@ -26,7 +26,7 @@ from nodeagent.steps.swarm.mode import SWARM_STATE
 
 ENGINE = f"unix:{paths.ENGINE_SOCKET}:"
 SYSTEM_ENGINE = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:"
-MOST_MANAGERS = 5  # that are asked
+MAX_MANAGERS = 5  # that are asked
 CONNECT_TIMEOUT_S = 0.25
 
 
@@ -131,7 +131,7 @@ def _managers(context: Context) -> dict[str, list[str]]:
     """By each manager's ip:port: how a connection goes, and the subject of its certificate."""
     answers = {}
     managers = _engine(context)["managers"]
-    for manager in managers[:MOST_MANAGERS]:
+    for manager in managers[:MAX_MANAGERS]:
         try:
             subject = _served_subject(context.probes, manager)
             answers[manager] = ["connected", subject]

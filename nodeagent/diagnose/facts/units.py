@@ -18,7 +18,7 @@ from nodeagent.machine.model import JsonObject
 LOGGED_UNITS = (
     paths.AGENT_UNIT,
     paths.DNS_UNIT,
-    paths.GUARD_UNIT,
+    paths.METADATA_BLOCK_UNIT,
     paths.CONSUL_UNIT,
     paths.SYSTEM_ENGINE_UNIT,
     paths.ENGINE_UNIT,

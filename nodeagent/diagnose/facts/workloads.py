@@ -24,7 +24,7 @@ from nodeagent.machine.stored_containers import StoredContainer, time_of
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.update_records import Work
 
-MOST_ASKED = 5  # containers or services, each with a call of its own
+MAX_ASKED = 5  # containers or services, each with a call of its own
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
 AGAIN_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
 PLACED_S = 10.0  # within which a task that has ended is replaced on some node
@@ -106,7 +106,7 @@ def _containers(context: Context) -> list[Container]:
         }
         found.append(more)
     ailing = [each for each in found if each["health"] == "unhealthy" or _has_failed(each)]
-    for each in ailing[:MOST_ASKED]:
+    for each in ailing[:MAX_ASKED]:
         each["last_words"] = _last_words(context, each)
     return found
 
@@ -141,7 +141,7 @@ def _lacks(context: Context) -> list[Lack]:
     if services is None:
         return _lacks_here(context)
     lacks: list[Lack] = []
-    for service in [each for each in services if _lacks_tasks(each)][:MOST_ASKED]:
+    for service in [each for each in services if _lacks_tasks(each)][:MAX_ASKED]:
         status = service["ServiceStatus"]
         tasks = _ask(context, "/tasks", service=[service["ID"]]) or []
         error, is_new = _why_missing(tasks, status["DesiredTasks"], context.probes.clock()["now"])

@@ -19,7 +19,7 @@ from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import FormerNode
 
 KINDS = ("service", "secret", "config", "network")  # what has a name in a Swarm
-MOST_NAMES = 12  # of one kind, in a description
+MAX_NAMES = 12  # of one kind, in a description
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ def describe(backup: Backup) -> Iterator[str]:
         "file": list(backup.files),
     }
     for kind, names in names_by_kind.items():
-        shown = sorted(names)[:MOST_NAMES]
+        shown = sorted(names)[:MAX_NAMES]
         if len(names) > len(shown):
             shown.append("…")
         if names:

@@ -16,7 +16,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_store import SwarmStore
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import Secrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records.backup_records import FormerNode, Stored
 from nodeagent.steps.records.drain_records import HOLD_LABEL, owners_availability
@@ -31,13 +31,13 @@ NEW_FILE = paths.BACKUP_WORK / "new"
 OWNERS = paths.BACKUP_WORK / "files"
 
 
-def own_secrets(spec: Spec, host: Host) -> Secrets | None:
+def own_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
     if not spec.is_secured:
         return None
     return secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
 
 
-def take(spec: Spec, host: Host, tools: BackupTools, id_: str) -> Stored:
+def take(spec: NodeSpec, host: Host, tools: BackupTools, id_: str) -> Stored:
     """Take a backup, with what is in OWNERS; raises HostError, and leaves no part of it in BACKUPS.
 
     Consul has to have the claim with this `id_`: see `Claim`.
@@ -59,7 +59,7 @@ def take(spec: Spec, host: Host, tools: BackupTools, id_: str) -> Stored:
 
 
 def _collect(
-    spec: Spec, host: Host, tools: BackupTools, id_: str, node_secrets: Secrets | None
+    spec: NodeSpec, host: Host, tools: BackupTools, id_: str, node_secrets: Secrets | None
 ) -> Backup:
     engine, agent = host.engine.info(), host.consul.self()
     if engine is None or agent is None:
@@ -140,7 +140,7 @@ def _without_newer(listed: JsonObject, store: SwarmStore) -> JsonObject:
     return older
 
 
-def _nodes(spec: Spec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple[FormerNode, ...]:
+def _nodes(spec: NodeSpec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple[FormerNode, ...]:
     """Return who is in the cluster, with what the owner has given each; also who is just away."""
     entries = host.consul.get(spec.key_prefix)
     turn = Turn.parse(entries.get(Keys(spec.key_prefix).update_turn, ABSENT).value)

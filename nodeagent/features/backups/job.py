@@ -21,7 +21,7 @@ from nodeagent.features.backups import create, retention
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import Claim, Failure, Index, Stored
 from nodeagent.steps.records.kv_keys import Keys
@@ -32,14 +32,14 @@ log = logging.getLogger(__name__)
 KEEPERS = 2  # workers that keep copies
 COMMAND_S = 3600.0  # for each of the owner's
 CLAIM_S = 3 * COMMAND_S  # after which a server is taken to have forgotten its claim
-MOST_WORDS = 300  # characters of a failure
+MAX_WORDS = 300  # characters of a failure
 
 
 @dataclass(frozen=True)
 class Keeper:
     """Whoever calls it has paths.BACKUP_LOCK."""
 
-    spec: Spec
+    spec: NodeSpec
     host: Host
     tools: BackupTools
 
@@ -203,7 +203,7 @@ class Keeper:
         self._update(lambda index: replace(index, failures={**index.failures, name: failure}))
 
     def _failure(self, words: str) -> Failure:
-        return Failure(self.host.clock.now(), words[:MOST_WORDS])
+        return Failure(self.host.clock.now(), words[:MAX_WORDS])
 
     def _update(self, changed: Callable[[Index], Index]) -> None:
         """Change the index; only who has the claim does."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from typing import Annotated
 
 from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.features.backups import retention, status_text
 from nodeagent.features.backups.job import Keeper
 from nodeagent.features.backups.timer import summarise
+from nodeagent.machine import records
 from nodeagent.steps.records.backup_records import Index
 
 
@@ -27,7 +29,7 @@ class Row:
 class Listing:
     """As `--json` prints it."""
 
-    sentence: str
+    message: Annotated[str, records.Key("sentence")]
     backups: list[Row]  # the newest first
     keepers: list[str]  # the workers that have copies, beside all servers
     failures: dict[str, str]
@@ -41,7 +43,7 @@ def read(keeper: Keeper) -> Listing:
     with contextlib.suppress(HostError):
         index = keeper.index()
         summary = replace(summarise(keeper.spec, index, None, now), trouble="")
-        sentence = status_text.sentence(summary, now)
+        sentence = status_text.message(summary, now)
     here = retention.backups_among(keeper.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}
     rows = []
@@ -55,7 +57,7 @@ def read(keeper: Keeper) -> Listing:
 
 def lines(listing: Listing) -> Iterator[str]:
     """Yield sentences, and the table's rows, which begin with a space."""
-    yield f"backups: {listing.sentence}"
+    yield f"backups: {listing.message}"
     for row in listing.backups:
         marks = [mark for mark, holds in (("here", row.is_here), ("sent", row.is_sent)) if holds]
         yield f"  {row.name}  {-(-row.size // 1024):7} KiB  {', '.join(marks)}".rstrip()

@@ -19,7 +19,7 @@ from nodeagent.converge.cluster_changes import (
 )
 from nodeagent.features.backups.restore_changes import SetRecord
 from nodeagent.machine.model import Entries, Member, Token
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import FormerNode, Restored
 from nodeagent.steps.records.kv_keys import Keys
@@ -30,7 +30,7 @@ VACANT_S = 86400.0  # after which a new machine is nobody's heir
 
 
 def seat(
-    spec: Spec,
+    spec: NodeSpec,
     entries: Entries,
     members: Sequence[Member],
     tokens: Mapping[str, Token],
@@ -90,7 +90,7 @@ def _in_order(node: FormerNode | Member) -> str:
 
 
 def _hand_over(
-    spec: Spec, tokens: Mapping[str, Token], former: FormerNode, heir: Member | None
+    spec: NodeSpec, tokens: Mapping[str, Token], former: FormerNode, heir: Member | None
 ) -> Iterator[Change]:
     """The step `members` does the rest: it gives nodes their places, and removes who has left."""
     keys = Keys(spec.key_prefix)

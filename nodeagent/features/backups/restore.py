@@ -34,7 +34,7 @@ from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, SwarmNode, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import wait_for_restore
 from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import Claim, Progress, Restored, Work
@@ -71,7 +71,7 @@ class RestoreState:
         return any(member.name == node for member in self.members)
 
 
-def observe(spec: Spec, host: Host) -> RestoreState:
+def observe(spec: NodeSpec, host: Host) -> RestoreState:
     engine = host.engine.info()
     swarm = engine.swarm if engine else None
     is_manager = swarm is not None and swarm.is_manager and swarm.state == "active"
@@ -99,7 +99,7 @@ class Restorer:
     apply: Apply
     _backup: tuple[str, Backup] | None = None  # with its digest
 
-    def run(self, read_spec: Callable[[], Spec]) -> None:
+    def run(self, read_spec: Callable[[], NodeSpec]) -> None:
         """Return when nothing is left to do, or to wait for."""
         clock = self.host.clock
         began = clock.monotonic()
@@ -110,7 +110,7 @@ class Restorer:
             if not plan.changes:
                 clock.wait(min(SHORTEST_S + SHARE * (clock.monotonic() - began), LONGEST_S))
 
-    def round(self, spec: Spec) -> Plan:
+    def round(self, spec: NodeSpec) -> Plan:
         """Make the changes of one plan, and tell the agent how it stands."""
         try:
             plan = self._plan(spec, observe(spec, self.host))
@@ -134,7 +134,7 @@ class Restorer:
         if progress != told and not told.is_done:
             files.write(paths.RESTORE_PROGRESS, backup_records.dump(progress), 0o600)
 
-    def _plan(self, spec: Spec, state: RestoreState) -> Plan:
+    def _plan(self, spec: NodeSpec, state: RestoreState) -> Plan:
         keys = Keys(spec.key_prefix)
         restored = Restored.parse(state.entry(keys.restored).value)
         claim = Claim.parse(state.entry(keys.backup_claim).value)
@@ -154,7 +154,7 @@ class Restorer:
             return change(restore_changes.RestoreConsul(self.tools, backup))
         return self._restore_swarm(spec, state, backup, restored)
 
-    def _open(self, spec: Spec, state: RestoreState) -> Backup:
+    def _open(self, spec: NodeSpec, state: RestoreState) -> Backup:
         sha256 = spec.restore.sha256 or ""
         if self._backup is None or self._backup[0] != sha256:
             servers = [member.address for member in state.members if member.server]
@@ -167,7 +167,7 @@ class Restorer:
         return self._backup[1]
 
     def _claim(
-        self, spec: Spec, state: RestoreState, backup: Backup, claim: Claim, work: Work
+        self, spec: NodeSpec, state: RestoreState, backup: Backup, claim: Claim, work: Work
     ) -> Plan:
         """Take the next part of the work, unless a living server has it or the old Swarm lives."""
         if claim.work == work and state.is_alive(claim.node):
@@ -187,7 +187,7 @@ class Restorer:
         return change(UpdateRecord(key, own, state.entry(key).index, f"take the turn to {work}"))
 
     def _restore_swarm(
-        self, spec: Spec, state: RestoreState, backup: Backup, restored: Restored | None
+        self, spec: NodeSpec, state: RestoreState, backup: Backup, restored: Restored | None
     ) -> Plan:
         """Do all that comes between Consul's snapshot and the first node that joins."""
         key = Keys(spec.key_prefix).restored
@@ -229,7 +229,7 @@ class Restorer:
             *_remove_former_managers(state, swarm), finish
         )
 
-    def _afterwards(self, spec: Spec, state: RestoreState, restored: Restored | None) -> Plan:
+    def _afterwards(self, spec: NodeSpec, state: RestoreState, restored: Restored | None) -> Plan:
         """The cluster runs: tidy up, and see to the places that are vacant."""
         if state.has_begun_swarm:
             if restored is not None and restored.node == state.node:

@@ -12,7 +12,7 @@ from nodeagent.features.backups.contents import Backup
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import Claim, Index, Restored, Stored
 from nodeagent.steps.records.kv_keys import Keys
@@ -99,7 +99,7 @@ class Finish:
     """Give the claim back and let all nodes go on, unless another server has the claim by now."""
 
     tools: BackupTools
-    spec: Spec
+    spec: NodeSpec
     restored: Restored
     entries: Entries = field(repr=False)  # as they were read
 

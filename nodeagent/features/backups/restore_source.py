@@ -19,7 +19,7 @@ from nodeagent.machine.protocols import Files, Host, Pki
 from nodeagent.machine.versions import numbers
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import ServerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.swarm import mode
 
 
@@ -49,7 +49,9 @@ def open_here(
     return Source(path, tools.digest(path), backup, _newer_keys(backup, keys, pki) or keys)
 
 
-def open_on_server(spec: Spec, host: Host, tools: BackupTools, servers: Sequence[str]) -> Backup:
+def open_on_server(
+    spec: NodeSpec, host: Host, tools: BackupTools, servers: Sequence[str]
+) -> Backup:
     """Get and open the backup that the spec names. Raises RefusedError, and HostError."""
     sha256 = spec.restore.sha256 or ""
     path = paths.RESTORE_FILES / sha256
@@ -67,7 +69,7 @@ def open_on_server(spec: Spec, host: Host, tools: BackupTools, servers: Sequence
     return backup
 
 
-def _fetch(spec: Spec, host: Host, path: Path, servers: Sequence[str]) -> None:
+def _fetch(spec: NodeSpec, host: Host, path: Path, servers: Sequence[str]) -> None:
     try:
         fetch_from_servers(host, servers, path.name, path, lambda: None)
     except HostError:
@@ -95,7 +97,7 @@ def _newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerS
     return saved if saved.serial > keys.serial else None
 
 
-def _check_programs(spec: Spec, host: Host, backup: Backup) -> None:
+def _check_programs(spec: NodeSpec, host: Host, backup: Backup) -> None:
     """Refuse an older Consul, which would crash, and the other kind of Swarm."""
     agent = host.consul.self()
     if agent is None:

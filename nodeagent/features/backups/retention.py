@@ -11,7 +11,7 @@ import re
 import time
 from collections.abc import Collection, Mapping
 
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.backup_records import Index, Stored
 
 #: The last one of so many days, weeks and months stays, and so many of the very last. Where the
@@ -70,11 +70,11 @@ def kept(sizes: Mapping[str, int], most_bytes: int) -> set[str]:
     return staying
 
 
-def is_keeper(spec: Spec, node: str, index: Index) -> bool:
+def is_keeper(spec: NodeSpec, node: str, index: Index) -> bool:
     return spec.is_server or node in index.keepers
 
 
-def to_copy(spec: Spec, index: Index, here: Collection[str]) -> list[Stored]:
+def to_copy(spec: NodeSpec, index: Index, here: Collection[str]) -> list[Stored]:
     """Return the cluster's backups that a keeper lacks and would keep, the newest first."""
     lacking = [each for each in reversed(index.backups) if each.name not in here]
     if not lacking:
@@ -92,7 +92,7 @@ def spare_copies(index: Index, here: Collection[str]) -> list[str]:
     return names
 
 
-def is_to_take(spec: Spec, node: str, index: Index, now: float) -> bool:
+def is_to_take(spec: NodeSpec, node: str, index: Index, now: float) -> bool:
     """Whether this node is to take a backup. A time in the future was that of a wrong clock."""
     every_s = spec.backups.every_s
     if not spec.is_server or not every_s or _has_just_failed(index, node, now):
@@ -100,7 +100,7 @@ def is_to_take(spec: Spec, node: str, index: Index, now: float) -> bool:
     return abs(now - index.taken_at) >= every_s
 
 
-def to_send(spec: Spec, index: Index, here: Collection[str], now: float) -> list[Stored]:
+def to_send(spec: NodeSpec, index: Index, here: Collection[str], now: float) -> list[Stored]:
     """Return the backups that this node is to give to the owner's command, the oldest first."""
     if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND, now):
         return []

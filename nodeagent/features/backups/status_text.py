@@ -9,7 +9,7 @@ LATE = 3  # times `backups.every`, after which somebody has to hear of it
 LEAST_LATE_S = 1800.0
 
 
-def sentence(summary: Summary, now: float) -> str:
+def message(summary: Summary, now: float) -> str:
     if not summary.taken_at:
         words = "none yet" if summary.every_s else "none, for backups.every is never"
     else:

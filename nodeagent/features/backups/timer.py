@@ -5,26 +5,22 @@ The agent itself only reads their record once a round, and passes it on to `stat
 
 from __future__ import annotations
 
-import logging
-from dataclasses import dataclass
-
 from nodeagent import paths
-from nodeagent.converge.changes import RunBeside
-from nodeagent.errors import HostError
+from nodeagent.converge.background_job import BackgroundJob
+from nodeagent.converge.changes import StartTransientUnit
+from nodeagent.converge.cycle import Cycle
 from nodeagent.features.backups import retention
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import wait_for_restore
 from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import Index, Restored, Summary
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm.node_labels import GIVEN_LABEL
 
-log = logging.getLogger(__name__)
-
 FIRST_S = 600.0  # for which a new cluster is ready before its first backup: it is empty at first
-KEEP = RunBeside(
+BACKUP = StartTransientUnit(
     paths.BACKUP_UNIT,
     "take, copy and send backups",
     (str(paths.LAUNCHER), "backup-here"),
@@ -32,23 +28,19 @@ KEEP = RunBeside(
 )
 
 
-@dataclass
-class Backups:
-    """Starts that process where something is due, and for the same thing after a while only."""
+class BackupTimer:
+    """Starts the job when something is due; for the same work again only after a while."""
 
-    host: Host
-    _ready_since: float | None = None  # in s since 1970
-    _started_for: object = None
-    _started_at: float = 0.0  # by the monotonic clock
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self._backup_job = BackgroundJob(host, BACKUP, retention.AGAIN_S)
+        self._restore_job = BackgroundJob(host, wait_for_restore.RESTORE)
+        self._ready_since: float | None = None  # in s since 1970
+        self._started_for: tuple[str, Index] | None = None
 
-    def settle(self, spec: Spec, *, is_paused: bool) -> None:
-        """A round is over, and the node is ready."""
-        try:
-            self._settle(spec, is_paused)
-        except HostError as error:  # there is a next round
-            log.debug("%s", error)
-
-    def _settle(self, spec: Spec, is_paused: bool) -> None:
+    def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
+        if not (cycle.is_ready or cycle.paused):
+            return
         host = self.host
         now = host.clock.now()
         self._ready_since = self._ready_since or now
@@ -59,7 +51,7 @@ class Backups:
         summary = backup_records.dump(summarise(spec, index, restored, self._ready_since))
         if summary != host.files.read(paths.BACKUP_SUMMARY):
             host.files.write(paths.BACKUP_SUMMARY, summary, 0o644)
-        if is_paused:
+        if cycle.paused:
             return
         if spec.is_server and restored and restored.vacant:
             is_ours = (
@@ -67,15 +59,12 @@ class Backups:
                 == host.network.hostname()
             )
             if is_ours:  # the process has ended with a reboot, say
-                self._start(wait_for_restore.RESTORE)
+                self._restore_job.start()
         due = self._due(spec, index, now, now - self._ready_since)
-        since_start_s = host.clock.monotonic() - self._started_at
-        is_news = (due, index) != self._started_for
-        if due and (is_news or since_start_s >= retention.AGAIN_S) and self._start(KEEP):
+        if due and self._backup_job.start(is_urgent=(due, index) != self._started_for):
             self._started_for = (due, index)
-            self._started_at = host.clock.monotonic()
 
-    def _due(self, spec: Spec, index: Index, now: float, ready_s: float) -> str:
+    def _due(self, spec: NodeSpec, index: Index, now: float, ready_s: float) -> str:
         """Return what is to be done, in a word; "" for nothing."""
         node = self.host.network.hostname()
         is_too_early = not index.taken_at and ready_s < min(FIRST_S, spec.backups.every_s)
@@ -93,14 +82,10 @@ class Backups:
             return "drop" if retention.spare_copies(index, here) else ""
         return "copy" if retention.to_copy(spec, index, here) else ""
 
-    def _start(self, unit: RunBeside) -> bool:
-        if self.host.systemd.unit(unit.unit).is_active:
-            return False
-        unit.apply(self.host)
-        return True
 
-
-def summarise(spec: Spec, index: Index, restored: Restored | None, ready_since: float) -> Summary:
+def summarise(
+    spec: NodeSpec, index: Index, restored: Restored | None, ready_since: float
+) -> Summary:
     vacant = []
     for node in restored.vacant if restored else ():
         pairs = [f"{name}={value}" for name, value in node.labels.items() if name != GIVEN_LABEL]

@@ -24,14 +24,14 @@ from nodeagent.features.drain import workloads
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import data_disks
 from nodeagent.steps.records.kv_keys import Keys
 
 ASK_AGAIN_S = 300.0  # about images that services needed: each question wakes all servers
-MOST_ASKED = 200  # images in one question, which keeps it below `questions.MOST_CHARACTERS`
-MOST_REMOVED = 10  # images, before the age of the answer is looked at again
-MOST_NAMED = 5  # images in one sentence
+MAX_ASKED = 200  # images in one question, which keeps it below `questions.MAX_CHARACTERS`
+MAX_REMOVED = 10  # images, before the age of the answer is looked at again
+MAX_NAMED = 5  # images in one sentence
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class RoomState:
     in_use: Marks | None = None  # by services; a manager lists them when it has a use for that
 
 
-def observe(spec: Spec, host: Host) -> RoomState | None:
+def observe(spec: NodeSpec, host: Host) -> RoomState | None:
     """Return None outside a native Swarm."""
     info = host.engine.info()
     if info is None or info.swarm.state != "active":
@@ -102,7 +102,7 @@ def observe(spec: Spec, host: Host) -> RoomState | None:
     return state
 
 
-def diff(spec: Spec, state: RoomState | None) -> Plan:
+def diff(spec: NodeSpec, state: RoomState | None) -> Plan:
     if state is None:
         return done("images are removed only in a native Swarm")
     keys = Keys(spec.key_prefix)
@@ -112,7 +112,7 @@ def diff(spec: Spec, state: RoomState | None) -> Plan:
     return change(*changes) if changes else own_plan
 
 
-def _own_plan(spec: Spec, state: RoomState) -> Plan:
+def _own_plan(spec: NodeSpec, state: RoomState) -> Plan:
     """Remove what may go, or else ask. A note comes last, for on a full disk it fails."""
     key = in_use_query.key_of(Keys(spec.key_prefix), state.node)
     doubtful = _in_doubt(spec, state)
@@ -126,7 +126,7 @@ def _own_plan(spec: Spec, state: RoomState) -> Plan:
     changes: list[Change] = []
     if question is not None and question.allows_removal(state.now):
         unneeded = [image for image in unused if question.is_unneeded(image)]
-        changes += _removals(unneeded[:MOST_REMOVED], _lacking_bytes(spec, store))
+        changes += _removals(unneeded[:MAX_REMOVED], _lacking_bytes(spec, store))
     if doubtful and _is_to_ask(question, doubtful, state.now):
         text = Question(int(state.now), image_ref_hashes.of_images(doubtful)).dump()
         reason = f"ask the servers whether a service needs {_names(doubtful)}"
@@ -150,19 +150,19 @@ def _origins_now(
     return noted.updated(store.images, question.asked, question.needed or Marks())
 
 
-def _lacking_bytes(spec: Spec, store: ImageStore) -> float:
+def _lacking_bytes(spec: NodeSpec, store: ImageStore) -> float:
     """Return how much less is free than the spec wants; 0 or less where there is room."""
     return spec.disk.free_share * store.size_bytes - store.free_bytes
 
 
-def _in_doubt(spec: Spec, state: RoomState) -> list[StoredImage]:
+def _in_doubt(spec: NodeSpec, state: RoomState) -> list[StoredImage]:
     """Return the images of which this node has to know whether a service needs them."""
     store = state.store
     present = state.noted.updated(store.images)
     images = present.undecided(store.images)
     if _lacking_bytes(spec, store) > 0:
         images += present.unused(store.images)
-    return images[:MOST_ASKED]
+    return images[:MAX_ASKED]
 
 
 def _question_about(images: Sequence[StoredImage], state: RoomState) -> Question | None:
@@ -196,7 +196,7 @@ def _removals(unneeded: Sequence[StoredImage], lacking_bytes: float) -> Iterator
 
 
 def _summary(
-    spec: Spec, store: ImageStore, unused: Sequence[StoredImage], *, is_unanswered: bool
+    spec: NodeSpec, store: ImageStore, unused: Sequence[StoredImage], *, is_unanswered: bool
 ) -> str:
     """Say how much is free, and what goes next."""
     percent = 100 * store.free_bytes // max(store.size_bytes, 1)
@@ -214,8 +214,8 @@ def _summary(
 
 
 def _names(images: Sequence[StoredImage]) -> str:
-    names = ", ".join(image.name for image in images[:MOST_NAMED])
-    others = len(images) - MOST_NAMED
+    names = ", ".join(image.name for image in images[:MAX_NAMED])
+    others = len(images) - MAX_NAMED
     return f"{names} and {others} more" if others > 0 else names
 
 

@@ -22,7 +22,7 @@ from nodeagent.machine.model import Entries, Entry
 from nodeagent.steps.records.kv_keys import Keys
 
 FRESH_S = 20.0  # for so long after its question an answer allows a removal, and is waited for
-MOST_CHARACTERS = 256 * 1024  # of a question that is read: a worker's root may write anything
+MAX_CHARACTERS = 256 * 1024  # of a question that is read: a worker's root may write anything
 _MARK = re.compile(f"[0-9a-f]{{{image_ref_hashes.DIGITS}}}")
 
 
@@ -37,7 +37,7 @@ class Question:
     @classmethod
     def parse(cls, text: str) -> Question | None:
         """Return the question in a text of `dump`; None if it is anything else."""
-        if len(text) > MOST_CHARACTERS:
+        if len(text) > MAX_CHARACTERS:
             return None
         try:
             data = json_text.parse(text)

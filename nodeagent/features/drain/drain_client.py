@@ -88,7 +88,7 @@ class Drainer:
                 if answer.state != "moving":
                     return answer
                 if answer != last:
-                    say(answer.sentence)
+                    say(answer.message)
                 last, heard = answer, clock.monotonic()
             elif is_going_down and clock.monotonic() - heard > SILENCE_S:
                 return Answer(request.id, "silent", "no server answers")
@@ -126,7 +126,7 @@ def announce(drainer: Drainer, why: str, deadline: float = math.inf) -> Request 
     if not is_standing or (
         gives_up_place and request and request.why not in drain_records.GOING_DOWN
     ):
-        host.files.write(paths.WENT_DOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
+        host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
         left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
         request = drainer.ask(why, int(max(min(left_s, GOING_DOWN_S), 0)), is_forced=True)
     return request if has_tasks else None

@@ -21,7 +21,7 @@ from nodeagent.steps.records.drain_records import HOLD_LABEL, Answer, Hold, Requ
 from nodeagent.steps.swarm import swarm_nodes
 
 NO_SUITABLE_NODE = "no other node suits it"
-_MOST_NAMES = 5
+_MAX_NAMES = 5
 
 
 @dataclass(frozen=True)
@@ -274,7 +274,7 @@ def answer(drain: Drain, updated: Sequence[Workload]) -> Answer | None:
     if ending and node.state == swarm_nodes.READY:
         return Answer(hold.id, "moving", f"waiting for the old tasks of {_some(ending)} to end")
     sentences = [f"{node.name} {'is drained' if hold.has == 'drain' else 'keeps its tasks'}"]
-    for name, reason in list(hold.stay.items())[:_MOST_NAMES]:
+    for name, reason in list(hold.stay.items())[:_MAX_NAMES]:
         sentences.append(f"{name} was not moved first: {reason}")
     return Answer(hold.id, "done", "; ".join(sentences))
 
@@ -288,5 +288,5 @@ def _is_ending_on(workload: Workload, node: SwarmNode) -> bool:
 
 
 def _some(names: Sequence[str]) -> str:
-    more = len(names) - _MOST_NAMES
-    return ", ".join(names[:_MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - _MAX_NAMES
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from nodeagent import paths
-from nodeagent.converge.changes import RunBeside
+from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.errors import HostError
 from nodeagent.features.drain import drain_client
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.termination_notice import TerminationNotice
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import drain_records
 
 log = logging.getLogger(__name__)
@@ -31,8 +31,8 @@ _AT_STOP = (
     f"exec {paths.LAUNCHER} going-down"
 )
 #: No process runs for it. systemd stops it before the units that it comes after, and waits.
-AT_SHUTDOWN = RunBeside(
-    paths.FAREWELL_UNIT,
+AT_SHUTDOWN = StartTransientUnit(
+    paths.SHUTDOWN_DRAIN_UNIT,
     "move this node's tasks when it goes down",
     ("true",),
     (
@@ -46,18 +46,18 @@ AT_SHUTDOWN = RunBeside(
 
 
 @dataclass
-class Farewell:
+class ShutdownDrain:
     """Has that unit there on a member of a native Swarm, and follows a provider's notices."""
 
     host: Host
     # Returns what the provider has announced; None where no such provider answers.
     ask_provider: Callable[[], TerminationNotice | None]
-    _spec: Spec | None = None
+    _spec: NodeSpec | None = None
     _reason: str | None = None  # of the last notice; None: an earlier agent may have had one
     _has_made_unit: bool = False  # this process; a restart of the agent keeps the former one's
     _is_wanted: threading.Event = field(default_factory=threading.Event)
 
-    def follow(self, spec: Spec) -> None:
+    def follow(self, spec: NodeSpec) -> None:
         """A round is over."""
         self._spec = spec
         if spec.is_disposable:

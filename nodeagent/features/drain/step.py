@@ -29,7 +29,7 @@ from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmService
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import drain_records
 from nodeagent.steps.records.drain_records import HOLD_LABEL, Answer, Hold, Request
 from nodeagent.steps.records.kv_keys import Keys
@@ -55,9 +55,9 @@ class DrainState:
     boot_id: str = ""
 
 
-def observe(spec: Spec, host: Host) -> DrainState:
+def observe(spec: NodeSpec, host: Host) -> DrainState:
     node = host.network.hostname()
-    boot_of_request = host.files.read(paths.WENT_DOWN)
+    boot_of_request = host.files.read(paths.DRAINED_AT_SHUTDOWN)
     boot_id = host.files.read(paths.BOOT_ID) or ""
     state = DrainState(node, is_up_again=boot_of_request not in (None, boot_id))
     if state.is_up_again:
@@ -95,7 +95,7 @@ def _may_need_update(keys: Keys, cluster: MembersState, service: SwarmService, n
     return service.update != "completed" or abs(now - record.since) < drain_records.LONGEST_MOVE_S
 
 
-def diff(spec: Spec, state: DrainState) -> Plan:
+def diff(spec: NodeSpec, state: DrainState) -> Plan:
     keys = Keys(spec.key_prefix)
     if state.is_up_again:
         return change(*_take_back(keys, state))
@@ -118,12 +118,12 @@ def diff(spec: Spec, state: DrainState) -> Plan:
 
 
 def _plan_without_changes(
-    spec: Spec, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
+    spec: NodeSpec, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
 ) -> Plan:
     """Say what is waited for; if nothing is, tasks may be spread."""
     keys = Keys(spec.key_prefix)
     answers = [answer for drain in drains if (answer := node_drain.answer(drain, ()))]
-    moving = [answer.sentence for answer in answers if answer.state == "moving"]
+    moving = [answer.message for answer in answers if answer.state == "moving"]
     is_moving = any(
         service_selection.is_moving(workload, state.now) for workload in state.workloads
     )
@@ -135,7 +135,7 @@ def _plan_without_changes(
         return rebalance.Balance(
             keys, entry, cluster.swarm, state.workloads, state.boot_id, state.now
         ).plan()
-    sentences = [answer.sentence for answer in answers]
+    sentences = [answer.message for answer in answers]
     for workload in state.workloads:
         if workload.refusal:
             sentences.append(f"the Swarm refuses to update {workload.name}: {workload.refusal}")
@@ -162,10 +162,10 @@ def _take_back(keys: Keys, state: DrainState) -> Iterator[Change]:
     request = Request.parse(state.own_request.value)
     if request is not None and request.why in drain_records.GOING_DOWN:
         yield DeleteKeys((keys.drain(state.node),), "tell the servers that this node is up again")
-    yield RemoveFile(paths.WENT_DOWN)
+    yield RemoveFile(paths.DRAINED_AT_SHUTDOWN)
 
 
-def _requests(spec: Spec, cluster: MembersState) -> dict[str, Request]:
+def _requests(spec: NodeSpec, cluster: MembersState) -> dict[str, Request]:
     """Return what nodes are to be drained for, by their ids in the Swarm."""
     keys = Keys(spec.key_prefix)
     requests = {}
@@ -199,7 +199,7 @@ def _entry_for(cluster: MembersState, node: str, request: Request) -> SwarmNode 
     return None
 
 
-def _drains(spec: Spec, state: DrainState, cluster: MembersState) -> list[node_drain.Drain]:
+def _drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> list[node_drain.Drain]:
     requests = _requests(spec, cluster)
     drains = []
     for entry in cluster.swarm:
@@ -215,7 +215,7 @@ def _drains(spec: Spec, state: DrainState, cluster: MembersState) -> list[node_d
 
 
 def _answer(
-    spec: Spec,
+    spec: NodeSpec,
     cluster: MembersState,
     drains: Sequence[node_drain.Drain],
     updated: Sequence[Workload],
@@ -244,7 +244,7 @@ def _answer(
 
 
 def _tell(key: str, told: Entry, answer: Answer, node: str) -> Change:
-    return UpdateRecord(key, answer.dump(), told.index, f"tell {node}: {answer.sentence}")
+    return UpdateRecord(key, answer.dump(), told.index, f"tell {node}: {answer.message}")
 
 
 STEP = Step("drain", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -1,28 +1,28 @@
-"""When the agent has rows of overlay networks put back (features/overlay_fdb/repair.py).
+"""Keeps the job of `repair.py` running, on Engines that are known to lose FDB entries.
 
-That takes a process beside it, for its own sandbox lets it into no network namespace. Beside an
-Engine that loses no rows there is none.
+It is a job of its own because the agent's sandbox lets it into no network namespace.
 """
 
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import RunBeside
+from nodeagent.converge.background_job import BackgroundJob
+from nodeagent.converge.changes import StartTransientUnit
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.overlay_fdb import loses_rows
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
-AGAIN_S = 30.0  # after a start, or a failure
-MEND = RunBeside(
-    paths.ROWS_UNIT,
-    "put back rows that overlay networks lose",
-    (str(paths.LAUNCHER), "mend-rows"),
+RESTART_S = 30.0  # between two starts, and after a failure
+REPAIR_FDB = StartTransientUnit(
+    paths.FDB_REPAIR_UNIT,
+    "restore missing VXLAN forwarding (FDB) entries",
+    (str(paths.LAUNCHER), "repair-fdb"),
     (
         # It ends before the Engine does, which a question on its socket would start again.
         f"BindsTo={paths.ENGINE_UNIT}",
@@ -37,44 +37,43 @@ MEND = RunBeside(
 )
 
 
-@dataclass
-class Rows:
-    """Keeps that process running where it is needed. On a paused node it ends by itself."""
+class FdbRepairTimer:
+    """Starts the job where it is needed and does not run. On a paused node it ends by itself."""
 
-    host: Host
-    _invocation: str | None = None  # of the Engine that was asked for its version
-    _is_needed: bool = False
-    _not_before: float = float("-inf")  # by the monotonic clock
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._job = BackgroundJob(host, REPAIR_FDB, RESTART_S)
+        self._invocation: str | None = None  # of the Engine that was asked for its version
+        self._is_needed = False
 
-    def follow(self, _spec: Spec) -> None:
-        """A round is over."""
-        if self.host.clock.monotonic() < self._not_before:
+    def after_round(self, _spec: NodeSpec, _cycle: Cycle) -> None:
+        files = self._host.files
+        if not self._job.may_start or files.exists(paths.PAUSED):
+            return
+        if not files.exists(paths.SWARM_MODE):
             return
         try:
-            self._settle()
-        except HostError as error:
-            log.debug("%s", error)
-            self._not_before = self.host.clock.monotonic() + AGAIN_S
+            if self._engine_needs_it() and self._job.start():
+                log.info("%s", REPAIR_FDB)
+        except HostError:
+            self._job.postpone()  # an Engine that hangs would delay every round
+            raise
 
-    def _settle(self) -> None:
-        host = self.host
-        if host.files.exists(paths.PAUSED) or not host.files.exists(paths.SWARM_MODE):
-            return
+    def _engine_needs_it(self) -> bool:
+        """Whether an Engine runs that loses entries. The job is stopped once it was upgraded."""
+        host = self._host
         if not self._is_needed and not loses_rows(host.engine_program.version()):
-            return  # which costs no process, as a question to systemd does
+            return False  # this starts no process, as a question to systemd does
         engine_unit = host.systemd.unit(paths.ENGINE_UNIT)
         if not engine_unit.is_active:
-            return
+            return False
         if engine_unit.invocation != self._invocation:
             engine = host.engine.info()
             if engine is None:
-                return
+                return False
             was_needed = self._is_needed
             self._is_needed = loses_rows(engine.version)
             self._invocation = engine_unit.invocation
             if was_needed and not self._is_needed:
-                host.systemd.stop(MEND.unit)
-        if self._is_needed and not host.systemd.unit(MEND.unit).is_active:
-            self._not_before = host.clock.monotonic() + AGAIN_S
-            log.info("%s", MEND)
-            MEND.apply(host)
+                host.systemd.stop(REPAIR_FDB.unit)
+        return self._is_needed

@@ -16,7 +16,7 @@ from nodeagent.errors import HostError, Secret, SpecError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 
 RULES = paths.PORTS / "rules.nft"
 IPV4 = re.compile(r"\d{1,3}(\.\d{1,3}){3}")
@@ -45,7 +45,7 @@ def numbers(cluster: Cluster) -> dict[str, tuple[int, ...]]:
     }
 
 
-def observe(spec: Spec, host: Host) -> Senders:
+def observe(spec: NodeSpec, host: Host) -> Senders:
     """Raises HostError where the keys cannot be read, or Consul cannot name a node's peers.
 
     Members that have failed stay, for the Swarm has to go on where only Consul is down. Without a
@@ -86,11 +86,11 @@ def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
     try:
         node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
     except SpecError as error:
-        raise HostError("read", paths.SECRETS, error.sentence) from error
+        raise HostError("read", paths.SECRETS, error.message) from error
     return secrets.keys(node_secrets, host.pki).gossip
 
 
-def rules(spec: Spec, senders: Senders) -> list[str]:
+def rules(spec: NodeSpec, senders: Senders) -> list[str]:
     """Return the lines for the table. Nodes speak IPv4, so all of IPv6 is dropped."""
     from nodeagent.machine.adapters.port_knock import PAYLOAD_BYTES, payload
 

@@ -21,8 +21,8 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
+    DaemonReload,
     DisableUnit,
-    ReloadUnits,
     RemoveFile,
     RemoveTree,
     RestartUnit,
@@ -36,7 +36,7 @@ from nodeagent.features.ports.cluster_ports import IPV4
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of, interface_of
-from nodeagent.spec.spec import Ports, Spec
+from nodeagent.spec.spec import NodeSpec, Ports
 from nodeagent.steps.node import service_prerequisites
 
 NFT = Path("/usr/sbin/nft")
@@ -71,9 +71,9 @@ def needs_rules(ports: Ports) -> bool:
     return ports.public is not None or ports.is_cluster_closed
 
 
-def observe(spec: Spec, host: Host) -> PortsState | None:
+def observe(spec: NodeSpec, host: Host) -> PortsState | None:
     """Return None where the spec asks for nothing, and nothing is left of an earlier one."""
-    is_unread = host.files.exists(paths.PORTS_UNREAD)
+    is_unread = host.files.exists(paths.PORTS_RELOAD_PENDING)
     if not needs_rules(spec.ports) and not is_unread and not host.files.exists(_SCRIPT):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
@@ -87,7 +87,7 @@ def observe(spec: Spec, host: Host) -> PortsState | None:
         is_unread,
         unit,
         journal,
-        are_units_unread=host.files.exists(paths.PORTS_UNITS_UNREAD),
+        are_units_unread=host.files.exists(paths.PORTS_UNITS_PENDING),
         has_nft=host.files.exists(NFT),
         interface=interface_of(address_of(spec, host), interfaces),
         nodes=_nodes(host, files[RULES] or ""),
@@ -107,7 +107,7 @@ def _nodes(host: Host, rules: str) -> frozenset[str]:
     return frozenset(filter(IPV4.fullmatch, addresses))
 
 
-def diff(spec: Spec, state: PortsState | None) -> Plan:
+def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     if state is None or not needs_rules(spec.ports):
         return undo(spec, state)
     if not state.has_nft:
@@ -119,29 +119,29 @@ def diff(spec: Spec, state: PortsState | None) -> Plan:
         writes: list[Change] = [WriteFile(path, wanted[path], 0o644) for path in stale]
         if RULES in stale:  # the last of them
             writes[-1] = WriteSecret(RULES, Secret(wanted[RULES]))
-        reload = [] if stale == [RULES] else [WriteFile(paths.PORTS_UNITS_UNREAD, "", 0o600)]
-        return change(*reload, WriteFile(paths.PORTS_UNREAD, "", 0o600), *writes)
+        reload = [] if stale == [RULES] else [WriteFile(paths.PORTS_UNITS_PENDING, "", 0o600)]
+        return change(*reload, WriteFile(paths.PORTS_RELOAD_PENDING, "", 0o600), *writes)
     if state.are_units_unread:
-        return change(ReloadUnits(), RemoveFile(paths.PORTS_UNITS_UNREAD))
+        return change(DaemonReload(), RemoveFile(paths.PORTS_UNITS_PENDING))
     if state.is_unread and not state.unit.has_failed:  # else systemd starts it again by itself
         restart = RestartUnit(paths.PORTS_UNIT, "its rules changed")
-        return change(restart, RemoveFile(paths.PORTS_UNREAD))
-    summary = sentence(spec.ports)
+        return change(restart, RemoveFile(paths.PORTS_RELOAD_PENDING))
+    summary = message(spec.ports)
     if state.senders is not None:
         summary += f"; {CLOSED}"
     return service_prerequisites.runs(paths.PORTS_UNIT, state.unit, state.journal) or done(summary)
 
 
-def undo(_spec: Spec, state: PortsState | None) -> Plan:
+def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:
     """Remove the rules, which the unit does at its end without their file, and then all files."""
     if state is None or not (state.is_unread or any(state.files.values())):
         return done(OPEN)
-    changes: list[Change] = [WriteFile(paths.PORTS_UNREAD, "", 0o600)]
+    changes: list[Change] = [WriteFile(paths.PORTS_RELOAD_PENDING, "", 0o600)]
     if state.files[_UNIT] is not None and state.files[_SCRIPT] is not None:
-        changes += [RemoveFile(_DROP_IN), ReloadUnits(), RemoveFile(RULES)]
+        changes += [RemoveFile(_DROP_IN), DaemonReload(), RemoveFile(RULES)]
         changes += [_RemoveTables(), DisableUnit(paths.PORTS_UNIT)]
     removals = (RemoveFile(_DROP_IN), RemoveFile(_UNIT), RemoveTree(paths.PORTS))
-    return change(*changes, *removals, ReloadUnits(), RemoveFile(paths.PORTS_UNREAD))
+    return change(*changes, *removals, DaemonReload(), RemoveFile(paths.PORTS_RELOAD_PENDING))
 
 
 @dataclass(frozen=True)
@@ -162,7 +162,7 @@ def _fixed_files() -> dict[Path, str]:
     return {path: (directory / name).read_text("utf-8") for path, name in _SOURCES.items()}
 
 
-def sentence(ports: Ports) -> str:
+def message(ports: Ports) -> str:
     """Say who reaches what containers publish."""
     if ports.public is None:
         return OPEN
@@ -172,7 +172,7 @@ def sentence(ports: Ports) -> str:
     return f"published {', '.join(ports.public)}: open to all; others: only to {others}"
 
 
-def _rules_file(spec: Spec, state: PortsState) -> str:
+def _rules_file(spec: NodeSpec, state: PortsState) -> str:
     text = "# Written by nodeagent, from `ports` in the spec.\n"
     if spec.ports.public is not None:
         text += rules(spec.ports, state)

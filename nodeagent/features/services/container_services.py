@@ -35,8 +35,8 @@ NEVER = "87600h"
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
 # What Consul takes for metadata. It takes any tag, and sends all of them to whoever lists services.
 META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
-MOST_META = 60
-MOST_TAGS = 60
+MAX_META = 60
+MAX_TAGS = 60
 LONGEST_BYTES = 512  # of a tag, and of a value of the metadata
 
 
@@ -116,10 +116,10 @@ def offer_of(container: RunningContainer, node_address: str, access: str = "") -
         except ValueError as error:
             complaints.append(f"{subject} in Consul without the check that it asks for: {error}")
         tags = _tags(settings)
-        fitting_tags = [tag for tag in tags if _is_fitting(tag)][:MOST_TAGS]
+        fitting_tags = [tag for tag in tags if _is_fitting(tag)][:MAX_TAGS]
         if fitting_tags != tags:
             complaints.append(
-                f"{subject} in Consul without some of its tags: it can have {MOST_TAGS}, and each "
+                f"{subject} in Consul without some of its tags: it can have {MAX_TAGS}, and each "
                 f"{LONGEST_BYTES} bytes that can be printed"
             )
         services.append(_service(container, port, name, fitting_tags, place, check, access))
@@ -234,7 +234,7 @@ def _meta(container: RunningContainer, port: int) -> dict[str, str]:
         "swarm_slot": container.slot,
     }
     for name, value in _other_labels(container.labels, port):
-        if META_KEY.fullmatch(name) and len(meta) < MOST_META:
+        if META_KEY.fullmatch(name) and len(meta) < MAX_META:
             meta.setdefault(name, value)
     return {name: _cut(value) for name, value in meta.items() if value}
 

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Files
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import identity
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ class Relay(Protocol):
 
 
 @dataclass
-class Edge:
+class ExternalDns:
     """Has a node answer the networks that its spec names."""
 
     files: Files
@@ -34,7 +34,7 @@ class Edge:
     relay: Relay | None = None
     _last_error: str = ""
 
-    def follow(self, spec: Spec) -> None:
+    def follow(self, spec: NodeSpec) -> None:
         """Do as the spec says; a failure is logged once, and tried again at the next call."""
         address = identity.recorded_address(self.files) if spec.dns.clients else ""
         if self.relay is None:

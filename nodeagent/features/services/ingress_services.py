@@ -21,7 +21,7 @@ from nodeagent.machine import background_thread, json_text
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.published_containers import Containers, Published, RunningContainer
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import Keys
 
 log = logging.getLogger(__name__)
@@ -80,12 +80,12 @@ class Publisher:
     host: Host
     containers: Containers
     wake: Callback = lambda: None  # the agent's loop
-    _spec: Spec | None = None
+    _spec: NodeSpec | None = None
     _news: threading.Event = field(default_factory=threading.Event)
     _nodes_seen_at: float = float("-inf")  # by the monotonic clock
     _seen_updates: set[tuple[str, int]] = field(default_factory=set)  # services' ids and versions
 
-    def follow(self, spec: Spec) -> None:
+    def follow(self, spec: NodeSpec) -> None:
         """Do as this spec says from now on; any thread can call it."""
         is_first = self._spec is None
         self._spec = spec

@@ -20,7 +20,7 @@ from nodeagent.machine import background_thread
 from nodeagent.machine.model import ABSENT, Registered
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.published_containers import Containers, RunningContainer
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.node_registration import access_digest
 from nodeagent.steps.node import identity
 from nodeagent.steps.records.kv_keys import Keys
@@ -30,11 +30,11 @@ log = logging.getLogger(__name__)
 LOOK_S = 60.0  # between comparisons with Consul, which can have lost what it had
 RETRY_S = 1.0  # after a failure; twice as long after each more, up to LOOK_S
 # A port that is closed is tried again after a twentieth of the time that this has lasted, so what
-# opens is noticed 5 % late. After MOST_S Consul's own check is left, which is slower.
+# opens is noticed 5 % late. After MAX_S Consul's own check is left, which is slower.
 SHARE = 0.05
 SHORTEST_S = 0.02
 LONGEST_S = 5.0
-MOST_S = 600.0
+MAX_S = 600.0
 GRACE_S = 1.0  # for as long a container may take to open its port, before Consul hears of it
 
 
@@ -55,7 +55,7 @@ class Registrar:
 
     host: Host
     containers: Containers
-    _spec: Spec | None = None  # None: nobody has told yet
+    _spec: NodeSpec | None = None  # None: nobody has told yet
     _running: tuple[RunningContainer, ...] | None = None  # None: nobody has told yet
     _known: _Known | None = None
     _is_in_doubt: bool = False  # whether Consul still has what is known of it
@@ -82,7 +82,7 @@ class Registrar:
             self._news.wait(pause_s)
             self._news.clear()
 
-    def follow(self, spec: Spec) -> None:
+    def follow(self, spec: NodeSpec) -> None:
         """Do as this spec says from now on; any thread can call it."""
         before = self._spec
         self._spec = spec
@@ -145,7 +145,7 @@ class Registrar:
             raise refusal
         return pause_s
 
-    def _compare(self, spec: Spec) -> _Known:
+    def _compare(self, spec: NodeSpec) -> _Known:
         """Return what Consul has, and ask it where that is in doubt."""
         now = self.host.clock.monotonic()
         if self._known is None or self._is_in_doubt or now >= self._known.expires:
@@ -184,7 +184,7 @@ class Registrar:
             self._closed_since.pop(service.id, None)
         else:
             closed_s = self._closed_s(service)
-            if closed_s < MOST_S:
+            if closed_s < MAX_S:
                 pause_s = min(max(SHARE * closed_s, SHORTEST_S), LONGEST_S)
             if is_same or closed_s < GRACE_S or service.is_everywhere:
                 return pause_s

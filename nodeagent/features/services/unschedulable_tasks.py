@@ -17,7 +17,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmTask
 from nodeagent.steps.records.kv_keys import Keys
 
-MOST_ROWS = 20  # each node reads the record in each round
+MAX_ROWS = 20  # each node reads the record in each round
 LONGEST = 200  # characters of a text in it
 
 
@@ -75,7 +75,7 @@ def settle(host: Host, keys: Keys) -> None:
                 constraints = " ".join(section(task.spec, "Placement").get("Constraints") or ())
                 since = first_seen.get(place, host.clock.now())
                 rows[place] = Row(*place, task.error[:LONGEST], constraints[:LONGEST], since)
-    text = json.dumps([sorted(rows.values())[:MOST_ROWS], dict(sorted(names.items())[:MOST_ROWS])])
+    text = json.dumps([sorted(rows.values())[:MAX_ROWS], dict(sorted(names.items())[:MAX_ROWS])])
     if text != (entry.value or "[[], {}]"):
         host.consul.transact(Op("cas", keys.stranded, text, index=entry.index))
 

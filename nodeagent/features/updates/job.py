@@ -25,7 +25,7 @@ from nodeagent.machine.model import ABSENT
 from nodeagent.machine.package_manager import Updater, Upgrade
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.versions import numbers
-from nodeagent.spec.spec import Spec, server_names
+from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.update_records import KEPT_UPDATES, Turn, Update, Work
@@ -59,7 +59,7 @@ class Due:
 class Updating:
     """One run of the unit."""
 
-    spec: Spec
+    spec: NodeSpec
     host: Host
     updater: Updater
     _work: Work = field(default_factory=Work)
@@ -68,7 +68,7 @@ class Updating:
     def run(self) -> None:
         """Make use of this node's turn, if it has one, and look what is due."""
         self._work = Work.parse(self.host.files.read(paths.UPDATES))
-        turn = int(self.host.files.read(paths.UPDATE_TURN) or 0)
+        turn = int(self.host.files.read(paths.UPDATE_SLOT) or 0)
         if turn > self._work.turn:
             self._make_use_of(turn)
         look = self._work.look

@@ -24,7 +24,7 @@ from nodeagent.features.updates import maintenance_window
 from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.versions import numbers
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.rolling_restart import missing_servers
 from nodeagent.steps.records.drain_records import UPDATE, Hold, owners_availability
 from nodeagent.steps.records.kv_keys import Keys
@@ -62,7 +62,7 @@ class TurnsState:
         return swarm_nodes.by_id(self.cluster.in_swarm(node), own_id)
 
 
-def observe(spec: Spec, host: Host) -> TurnsState | None:
+def observe(spec: NodeSpec, host: Host) -> TurnsState | None:
     """Return None on all nodes but the acting server."""
     if not spec.is_server:
         return None
@@ -72,7 +72,7 @@ def observe(spec: Spec, host: Host) -> TurnsState | None:
     return look(spec, host, cluster)
 
 
-def look(spec: Spec, host: Host, cluster: MembersState) -> TurnsState:
+def look(spec: NodeSpec, host: Host, cluster: MembersState) -> TurnsState:
     """Read who is due and whose turn it is; `cluster` is what `observe_servers` returned."""
     is_classic = mode.decide(spec, host, host.engine.info()).is_classic
     cluster = manage_members.observe_nodes(spec, host, cluster, is_classic=is_classic)
@@ -101,7 +101,7 @@ def look(spec: Spec, host: Host, cluster: MembersState) -> TurnsState:
     )
 
 
-def plan(spec: Spec, state: TurnsState) -> list[Change]:
+def plan(spec: NodeSpec, state: TurnsState) -> list[Change]:
     """Return what brings the present turn on, or begins the next one."""
     newest_release = _newest_release(spec, state.cluster, state.turn.release)
     if newest_release != state.turn.release:
@@ -115,12 +115,12 @@ def plan(spec: Spec, state: TurnsState) -> list[Change]:
     return list(_begin(spec, state))
 
 
-def _write(spec: Spec, state: TurnsState, turn: Turn, reason: str) -> Change:
+def _write(spec: NodeSpec, state: TurnsState, turn: Turn, reason: str) -> Change:
     key = Keys(spec.key_prefix).update_turn
     return UpdateRecord(key, turn.dump(), state.turn_index, reason)
 
 
-def _newest_release(spec: Spec, cluster: MembersState, chosen: str) -> str:
+def _newest_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
     """Return the newest nodeagent that any server has for all nodes, as `VERSION SHA256`.
 
     Only servers can write where this is read: whoever chooses it has all machines run his program.
@@ -151,7 +151,7 @@ def _newly_asking(state: TurnsState) -> list[str]:
     ]
 
 
-def _take(spec: Spec, state: TurnsState, new: Collection[str]) -> Change:
+def _take(spec: NodeSpec, state: TurnsState, new: Collection[str]) -> Change:
     """Note who wants updates now. A server wants them everywhere, so all nodes look for them."""
     turn = state.turn
     is_for_all = any(node in state.cluster.voters for node in new)
@@ -172,7 +172,7 @@ def _is_asked_for(state: TurnsState, node: str) -> bool:
 # -- the next turn
 
 
-def _begin(spec: Spec, state: TurnsState) -> Iterator[Change]:
+def _begin(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
     """Give the next node its turn, unless somebody is away or has yet to look."""
     if _has_to_look(state):
         return
@@ -207,7 +207,7 @@ def _has_to_look(state: TurnsState) -> bool:
     return min(looks, default=state.turn.look) < state.turn.look
 
 
-def _due_nodes(spec: Spec, state: TurnsState) -> list[str]:
+def _due_nodes(spec: NodeSpec, state: TurnsState) -> list[str]:
     """Return the nodes that can have their turn now: workers, then managers, the leader last."""
     return [
         node
@@ -223,7 +223,7 @@ def order(state: TurnsState, node: str) -> tuple[bool, bool, str]:
     return node in state.cluster.voters, is_leader, node
 
 
-def _may_go(spec: Spec, state: TurnsState, node: str) -> bool:
+def _may_go(spec: NodeSpec, state: TurnsState, node: str) -> bool:
     """Whether the node can have a turn: it is in the window, or somebody has asked for it.
 
     One or two servers can spare none, so they are updated only when somebody asks.
@@ -240,7 +240,7 @@ def _may_go(spec: Spec, state: TurnsState, node: str) -> bool:
     return is_open and state.reports[node].is_open
 
 
-def obstacle(spec: Spec, state: TurnsState) -> str:
+def obstacle(spec: NodeSpec, state: TurnsState) -> str:
     """Return what keeps all nodes from having a turn now; "" for nothing."""
     cluster = state.cluster
     away = []
@@ -265,7 +265,7 @@ def obstacle(spec: Spec, state: TurnsState) -> str:
 # -- the present turn
 
 
-def _go_on(spec: Spec, state: TurnsState) -> Iterator[Change]:
+def _go_on(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
     """Bring the present turn on; nothing where the node, or its tasks, take their time."""
     turn = state.turn
     report = state.reports.get(turn.node)
@@ -284,7 +284,7 @@ def _go_on(spec: Spec, state: TurnsState) -> Iterator[Change]:
             yield _end(spec, state)
 
 
-def _drain(spec: Spec, state: TurnsState) -> Iterator[Change]:
+def _drain(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
     turn = state.turn
     entry = state.own_entry
     if turn.availability and entry is not None:
@@ -300,7 +300,7 @@ def _drain(spec: Spec, state: TurnsState) -> Iterator[Change]:
     yield _write(spec, state, replace(turn, phase="update"), f"have {turn.node} update itself")
 
 
-def _follow(spec: Spec, state: TurnsState, report: Report) -> Iterator[Change]:
+def _follow(spec: NodeSpec, state: TurnsState, report: Report) -> Iterator[Change]:
     """See whether the node has ended its update, and say so when it is late."""
     turn = state.turn
     if report.ended >= turn.number:
@@ -313,14 +313,14 @@ def _follow(spec: Spec, state: TurnsState, report: Report) -> Iterator[Change]:
     yield from _complain_if_late(spec, state, f"{turn.node} has not come back from its update")
 
 
-def _fail(spec: Spec, state: TurnsState, error: str) -> Change:
+def _fail(spec: NodeSpec, state: TurnsState, error: str) -> Change:
     node = state.turn.node
     # Only a new request goes on.
     turn = replace(state.turn, phase="failed", trouble=f"{node}: {error}", asking=())
     return _write(spec, state, turn, f"note that the update of {node} has failed")
 
 
-def _return(spec: Spec, state: TurnsState) -> Iterator[Change]:
+def _return(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
     """Give the node its tasks back, and wait for the Swarm's services."""
     changes = list(_give_back(state))
     if changes:
@@ -343,7 +343,7 @@ def _is_back(state: TurnsState) -> bool:
     return is_ready_in_swarm and state.turn.node in state.cluster.passing
 
 
-def _complain_if_late(spec: Spec, state: TurnsState, trouble: str) -> Iterator[Change]:
+def _complain_if_late(spec: NodeSpec, state: TurnsState, trouble: str) -> Iterator[Change]:
     turn = state.turn
     if turn.trouble or state.now - turn.since < LATE_S:
         return
@@ -363,6 +363,6 @@ def _give_back(state: TurnsState) -> Iterator[Change]:
         yield ChangeSwarmNode(entry.id, reason, availability=availability)
 
 
-def _end(spec: Spec, state: TurnsState) -> Change:
+def _end(spec: NodeSpec, state: TurnsState) -> Change:
     turn = replace(state.turn, node="", phase="", availability="", trouble="")
     return _write(spec, state, turn, f"end the turn of {state.turn.node}")

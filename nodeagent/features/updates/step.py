@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodeagent import __version__, paths
-from nodeagent.converge.changes import BeginUnit, Change, Reboot, RemoveFile, WriteFile
+from nodeagent.converge.changes import Change, Reboot, RemoveFile, StartUnitNoBlock, WriteFile
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.features.updates import maintenance_window, rolling_update
 from nodeagent.features.updates.rolling_update import TurnsState
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.update_records import Report, Turn, Work
@@ -88,7 +88,7 @@ class UpdatesState:
     turns: TurnsState | None = None  # on the acting server
 
 
-def observe(spec: Spec, host: Host) -> UpdatesState:
+def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     files = host.files
     node = host.network.hostname()
     guards = {}
@@ -108,16 +108,16 @@ def observe(spec: Spec, host: Host) -> UpdatesState:
         is_known=is_known,
         now=host.clock.now(),
         work=Work.parse(files.read(paths.UPDATES)),
-        told_turn=files.read(paths.UPDATE_TURN) or "",
-        request=files.read(paths.UPDATE_ASKED) or "",
+        told_turn=files.read(paths.UPDATE_SLOT) or "",
+        request=files.read(paths.UPDATE_REQUESTED) or "",
         unit=unit,
         unit_age_s=host.clock.monotonic() - unit.began_s,
         journal=journal,
         boot_id=(files.read(paths.BOOT_ID) or "").strip(),
-        is_going_down=files.exists(paths.REBOOT_ASKED),
+        is_going_down=files.exists(paths.REBOOT_REQUESTED),
         engine=engine,
         engine_journal=engine_journal,
-        is_restart_pending=files.exists(paths.RESTART_PENDING),
+        is_restart_pending=files.exists(paths.ENGINE_RESTART_PENDING),
         turn=Turn.parse(turn_entry.value),
         release=_own_release(spec, host),
         entries=host.consul.get(keys.updates(node), keys.release(node)),
@@ -125,7 +125,7 @@ def observe(spec: Spec, host: Host) -> UpdatesState:
     )
 
 
-def _own_release(spec: Spec, host: Host) -> str:
+def _own_release(spec: NodeSpec, host: Host) -> str:
     """Return what this server has for all nodes; "" on a worker, and where nobody wants it."""
     if not spec.is_server or "nodeagent" not in spec.updates.packages:
         return ""
@@ -133,7 +133,7 @@ def _own_release(spec: Spec, host: Host) -> str:
     return f"{__version__} {digest}" if digest else ""
 
 
-def diff(spec: Spec, state: UpdatesState) -> Plan:
+def diff(spec: NodeSpec, state: UpdatesState) -> Plan:
     changes = _guard(spec, state)
     if spec.updates.window is None:
         changes += _forget(spec, state)
@@ -146,7 +146,7 @@ def diff(spec: Spec, state: UpdatesState) -> Plan:
     return _take_turn(spec, state) or _look(state) or _summary(spec, state)
 
 
-def _guard(spec: Spec, state: UpdatesState) -> list[Change]:
+def _guard(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     """Have the files of GUARDS there, or gone where the spec asks for no updates."""
     wanted = dict(GUARDS.values()) if spec.updates.window is not None else {}
     changes: list[Change] = []
@@ -158,7 +158,7 @@ def _guard(spec: Spec, state: UpdatesState) -> list[Change]:
     return changes
 
 
-def _forget(spec: Spec, state: UpdatesState) -> list[Change]:
+def _forget(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     """Take back what this node has told the servers; its own file goes last."""
     if not state.is_known:
         return []
@@ -169,16 +169,16 @@ def _forget(spec: Spec, state: UpdatesState) -> list[Change]:
     reason = "tell the servers that this node is not to be updated any more"
     return [
         DeleteKeys(tuple(own_keys), reason),
-        RemoveFile(paths.UPDATE_TURN),
-        RemoveFile(paths.UPDATE_ASKED),
+        RemoveFile(paths.UPDATE_SLOT),
+        RemoveFile(paths.UPDATE_REQUESTED),
         RemoveFile(paths.UPDATES),
     ]
 
 
-def _tell(spec: Spec, state: UpdatesState) -> list[Change]:
+def _tell(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     """Tell the servers what is due here, how the last turn ended, and what this server has."""
     if state.request and state.turn.requests.get(state.node) == state.request:
-        return [RemoveFile(paths.UPDATE_ASKED)]
+        return [RemoveFile(paths.UPDATE_REQUESTED)]
     keys = Keys(spec.key_prefix)
     changes: list[Change] = []
     report = state.entries.get(keys.updates(state.node), ABSENT)
@@ -193,7 +193,7 @@ def _tell(spec: Spec, state: UpdatesState) -> list[Change]:
     return changes
 
 
-def _report(spec: Spec, state: UpdatesState) -> Report:
+def _report(spec: NodeSpec, state: UpdatesState) -> Report:
     work = state.work
     due = work.due
     if _needs_reboot(spec, state):
@@ -231,12 +231,12 @@ def _is_own_turn(state: UpdatesState) -> bool:
     return state.turn.node == state.node and state.turn.phase == "update"
 
 
-def _needs_reboot(spec: Spec, state: UpdatesState) -> bool:
+def _needs_reboot(spec: NodeSpec, state: UpdatesState) -> bool:
     is_of_this_boot = bool(state.boot_id) and state.work.reboot_in == state.boot_id
     return is_of_this_boot and spec.updates.reboot == "needed"
 
 
-def _is_under_way(spec: Spec, state: UpdatesState) -> bool:
+def _is_under_way(spec: NodeSpec, state: UpdatesState) -> bool:
     """Whether something of the turn is left, after the unit has made its updates."""
     is_engine_up = state.engine.is_active and not state.is_restart_pending
     return _needs_reboot(spec, state) or state.is_going_down or not is_engine_up
@@ -255,7 +255,7 @@ def _failure(state: UpdatesState) -> str:
     return ""
 
 
-def _take_turn(spec: Spec, state: UpdatesState) -> Plan | None:
+def _take_turn(spec: NodeSpec, state: UpdatesState) -> Plan | None:
     """Do what is next in this node's turn; None where it has none, or has ended it."""
     if state.turn.node != state.node or state.turn.phase not in ("drain", "update"):
         return None
@@ -267,16 +267,16 @@ def _take_turn(spec: Spec, state: UpdatesState) -> Plan | None:
         return wait("the reboot")
     if state.work.turn < state.turn.number:
         number = str(state.turn.number)
-        begin = BeginUnit(paths.UPDATE_UNIT, "it is this node's turn to be updated")
+        begin = StartUnitNoBlock(paths.UPDATE_UNIT, "it is this node's turn to be updated")
         if state.told_turn != number:
-            return change(WriteFile(paths.UPDATE_TURN, number, 0o600), begin)
+            return change(WriteFile(paths.UPDATE_SLOT, number, 0o600), begin)
         if state.unit.active == "inactive":  # it was looking for updates, or the power was cut
             return change(begin)
         return wait("this node's updates to be made")
     if state.unit.active == "activating":  # it has noted its work, and has yet to end
         return wait("this node's updates to be made")
     if _needs_reboot(spec, state):
-        return change(Reboot(paths.REBOOT_ASKED, "its updates need that"))
+        return change(Reboot(paths.REBOOT_REQUESTED, "its updates need that"))
     return wait("the Engine to run after its update")
 
 
@@ -285,16 +285,18 @@ def _look(state: UpdatesState) -> Plan | None:
     if state.unit.active == "activating":
         return None
     if _last_look(state) < state.turn.look:
-        return change(BeginUnit(paths.UPDATE_UNIT, "look for updates, as somebody wants them now"))
+        return change(
+            StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
+        )
     pause_s = RETRY_S if state.work.trouble else LOOK_S
     if state.now - state.work.looked < pause_s:
         return None
     if state.unit.began_s and state.unit_age_s < RETRY_S:
         return None
-    return change(BeginUnit(paths.UPDATE_UNIT, "look for updates"))
+    return change(StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates"))
 
 
-def _summary(spec: Spec, state: UpdatesState) -> Plan:
+def _summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     """Say what is due here, and whose turn it is."""
     turn = state.turn
     due = _report(spec, state).due
@@ -310,7 +312,7 @@ def _summary(spec: Spec, state: UpdatesState) -> Plan:
     return done("; ".join(sentences), is_pending=is_acting_soon, notice=notice)
 
 
-def undo(_spec: Spec, state: UpdatesState) -> Plan:
+def undo(_spec: NodeSpec, state: UpdatesState) -> Plan:
     """Take back the two files."""
     changes = [RemoveFile(path) for path, text in state.guards.items() if text is not None]
     return change(*changes) if changes else done("no package is kept from restarting an Engine")

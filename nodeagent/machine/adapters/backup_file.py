@@ -27,7 +27,7 @@ from nodeagent.errors import RefusedError
 FORMAT = 1
 PIECE_BYTES = 1 << 16
 OWNERS = "files"  # the directory in the archive with what `backups.before` has written
-_MOST_LINE_BYTES = 200
+_MAX_LINE_BYTES = 200
 _SEAL_BYTES = sodium.crypto_secretstream_xchacha20poly1305_ABYTES
 _FINAL = sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL
 
@@ -64,7 +64,7 @@ def read(path: Path, key: bytes, into: Path | None = None) -> tuple[dict[str, by
     parts = {}
     owners_names = []
     with path.open("rb") as file:
-        line = file.readline(_MOST_LINE_BYTES)
+        line = file.readline(_MAX_LINE_BYTES)
         _check_line(path, line, key)
         try:
             opener = io.BufferedReader(_Opener(file, line, key))

@@ -29,7 +29,7 @@ from nodeagent.machine.swarm_store import SwarmStore
 
 SNAPSHOT_S = 300  # for each part of Consul's answer
 CONNECT_S = 2.0
-MOST_AT_ONCE = 64  # addresses that are tried
+MAX_AT_ONCE = 64  # addresses that are tried
 LAST_OUTPUT_BYTES = 300  # of an owner's command that fails
 
 
@@ -238,6 +238,6 @@ def _those_that(
         except OSError:
             return False
 
-    with ThreadPoolExecutor(MOST_AT_ONCE) as pool:
+    with ThreadPoolExecutor(MAX_AT_ONCE) as pool:
         answers = list(pool.map(ask, addresses))
     return [address for address, answer in zip(addresses, answers, strict=True) if answer]

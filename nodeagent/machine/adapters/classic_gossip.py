@@ -16,7 +16,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 
 TIMEOUT_S = 5
-MOST_BYTES = 1 << 24  # of an answer; a node takes about 200
+MAX_BYTES = 1 << 24  # of an answer; a node takes about 200
 #: Asks for the nodes and names none: the kind of message, and an empty header in MessagePack.
 _ASK = b"\x06\x83\xa5Nodes\x00\xacUserStateLen\x00\xa4Join\xc2"
 
@@ -37,7 +37,7 @@ def _exchange(address: str, nodes: bytes) -> bytes:
             connection.sendall(nodes)
             while part := connection.recv(1 << 16):
                 answer += part
-                if len(answer) > MOST_BYTES:
+                if len(answer) > MAX_BYTES:
                     raise OSError("its answer has no end")
         if not answer:
             raise OSError("it closed the connection")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import ssl
 
 TIMEOUT_S = 5
-MOST_BYTES = 1 << 23  # of an answer; about 8,000 nodes
+MAX_BYTES = 1 << 23  # of an answer; about 8,000 nodes
 STATUS = "  └ Status"  # docker/swarm cluster/swarm/cluster.go, Info
 
 
@@ -67,7 +67,7 @@ class SwarmManager:
         with contextlib.closing(connection):
             connection.request("GET", "/info")
             response = connection.getresponse()
-            body = response.read(MOST_BYTES)
+            body = response.read(MAX_BYTES)
         if response.status != http.client.OK:
             raise ValueError(f"status {response.status}")
         return json_text.parse(body)

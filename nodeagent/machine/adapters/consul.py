@@ -38,7 +38,7 @@ from nodeagent.machine.adapters.consul_services import (
     service_of,
     services_by_node,
 )
-from nodeagent.machine.adapters.helper_process import Apart, Process
+from nodeagent.machine.adapters.helper_process import OutOfProcess, Process
 from nodeagent.machine.model import (
     ConsulSelf,
     Entries,
@@ -104,7 +104,7 @@ class LocalConsul:
         self._port = port
         self._client = ConsulClient(port, TIMEOUT_S)
         greeting = "nodeagent.machine.adapters.consul_tls_handshake"
-        self._greeter = Apart(greeting, "Greeter", process=with_keys)
+        self._greeter = OutOfProcess(greeting, "Greeter", process=with_keys)
         self._notes: dict[str, str] = {}  # what `vouch` said last, by the service's id
 
     @contextlib.contextmanager
@@ -439,7 +439,7 @@ class LocalConsul:
             if "Unknown service" not in error.cause and not _is_not_found(error):
                 raise
 
-    def vouch(self, service_id: str, health: Health, note: str) -> None:
+    def update_ttl_check(self, service_id: str, health: Health, note: str) -> None:
         """Set the check, by way of another status where the note is new.
 
         The servers hear of a new note minutes later, unless the status changes with it:

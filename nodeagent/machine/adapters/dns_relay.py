@@ -27,9 +27,9 @@ from nodeagent.machine.adapters import dns_by_tcp
 from nodeagent.machine.adapters.connection_limits import Caller, Callers, Port
 from nodeagent.machine.adapters.dns_by_tcp import Place
 
-MOST_AT_ONCE = 64  # questions, by UDP and TCP together
+MAX_AT_ONCE = 64  # questions, by UDP and TCP together
 PATIENCE_S = 5.0  # for a question and its answer; Consul answers in milliseconds, or not at all
-MOST_BYTES = 65535  # of a message
+MAX_BYTES = 65535  # of a message
 HEADER_BYTES = 12
 
 
@@ -43,7 +43,7 @@ class DnsRelay:
         self._address = ""  # where it listens
         self._networks: tuple[str, ...] = ()
         self._domain = ""
-        self._callers = Callers(MOST_AT_ONCE, PATIENCE_S)
+        self._callers = Callers(MAX_AT_ONCE, PATIENCE_S)
         self._opened = contextlib.ExitStack()  # ends what answers there
 
     def listen(self, address: str, networks: tuple[str, ...], domain: str) -> None:
@@ -80,7 +80,7 @@ class DnsRelay:
 
     def _take_datagrams(self, listener: socket.socket) -> None:
         while True:
-            question, client = listener.recvfrom(MOST_BYTES)
+            question, client = listener.recvfrom(MAX_BYTES)
             if client is None:  # so it is after a shutdown
                 return
             # An answer is told by one bit (RFC 1035, 4.1.1): a flood of them takes no threads.
@@ -102,7 +102,7 @@ class DnsRelay:
                 consul.settimeout(PATIENCE_S)
                 consul.connect(self._consul())
                 consul.send(question)
-                answer = consul.recv(MOST_BYTES)
+                answer = consul.recv(MAX_BYTES)
             if answer:  # else another question has taken its place
                 listener.sendto(answer, client)
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from nodeagent.machine.adapters.helper_process import Apart, ignore
+from nodeagent.machine.adapters.helper_process import OutOfProcess, ignore
 
 
 class Downloads:
     """Fulfils `Web`."""
 
     def __init__(self) -> None:
-        self._fetcher = Apart("nodeagent.machine.adapters.http_download", "WebFetcher")
+        self._fetcher = OutOfProcess("nodeagent.machine.adapters.http_download", "WebFetcher")
 
     def fetch(self, location: str, path: Path, sha256: str, alive: Callable[[], None]) -> None:
         self._fetcher.call("fetch", location, path, sha256, ignore, alive=alive)
@@ -25,7 +25,7 @@ class ImageFiles:
     """Fulfils `Images`."""
 
     def __init__(self) -> None:
-        self._images = Apart("nodeagent.machine.adapters.image_archives", "Images")
+        self._images = OutOfProcess("nodeagent.machine.adapters.image_archives", "Images")
 
     def id(self, image: str) -> str:
         return str(self._images.call("id", image))

@@ -26,7 +26,7 @@ from nodeagent.machine.adapters.engine_client import (
 )
 from nodeagent.machine.adapters.engine_responses import failure, swarm_info, swarm_node
 from nodeagent.machine.adapters.files import replacing
-from nodeagent.machine.adapters.helper_process import Apart
+from nodeagent.machine.adapters.helper_process import OutOfProcess
 from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
 from nodeagent.machine.model import (
     Container,
@@ -63,7 +63,7 @@ UNFINISHED = ("assigned", "accepted", "preparing", "ready", "starting", "running
 CLIENT_ERRORS = (EngineRefusedError, OSError, http.client.HTTPException, ValueError)
 WRONG_SHAPE = (KeyError, TypeError, AttributeError)
 
-_ACCOUNTS = Apart("nodeagent.machine.adapters.registry_auth", "Accounts")
+_ACCOUNTS = OutOfProcess("nodeagent.machine.adapters.registry_auth", "Accounts")
 
 
 class DockerDaemon:

@@ -20,9 +20,9 @@ from nodeagent.machine.adapters.connection_limits import Caller, Callers, Port
 
 # Three servers take a hundred new machines at once. More would all go to the first server, and
 # share its line; whoever is turned away asks the next one.
-MOST_AT_ONCE = 40
+MAX_AT_ONCE = 40
 PATIENCE_S = 20.0  # as long as the clients wait for a byte
-MOST_REQUEST_BYTES = 8192
+MAX_REQUEST_BYTES = 8192
 PIECE_BYTES = 1 << 16  # at the least speed, one takes less time than can be paid for in advance
 NOT_FOUND = b"HTTP/1.0 404 Not Found\r\nContent-Length: 0\r\n\r\n"
 FOUND = b"HTTP/1.0 200 OK\r\nContent-Type: application/octet-stream\r\nContent-Length: %d\r\n\r\n"
@@ -52,7 +52,7 @@ class FileServer:
         self._address = ""
         if not address:
             return
-        callers = Callers(MOST_AT_ONCE, PATIENCE_S)
+        callers = Callers(MAX_AT_ONCE, PATIENCE_S)
         try:
             self._port = Port((address, port), callers, self._send_file)
         except OSError as error:
@@ -88,8 +88,8 @@ class FileServer:
 def _receive_request(connection: socket.socket) -> bytes:
     """Return a request with its headers, or as much of it as comes."""
     request = b""
-    while b"\r\n\r\n" not in request and len(request) < MOST_REQUEST_BYTES:
-        data = connection.recv(MOST_REQUEST_BYTES)
+    while b"\r\n\r\n" not in request and len(request) < MAX_REQUEST_BYTES:
+        data = connection.recv(MAX_REQUEST_BYTES)
         if not data:
             break
         request += data

@@ -25,13 +25,13 @@ IDLE_S = 5.0  # after which the process ends
 IDLE_PER_START = 20  # times as long as its imports have taken
 LONGEST_IDLE_S = 120.0
 ALIVE_S = 1.0  # between two calls of `alive` while an answer is awaited
-MOST_REMEMBERED = 500
+MAX_REMEMBERED = 500
 
 _SERVE = """\
 import sys
 sys.path[:] = {path!r}
-from nodeagent.machine.adapters import apart
-apart.serve({first!r})
+from nodeagent.machine.adapters import helper_process
+helper_process.serve({first!r})
 """
 
 
@@ -39,7 +39,7 @@ def ignore() -> None:
     """For an `alive` that nobody waits for."""
 
 
-class Apart:
+class OutOfProcess:
     """Has every method that the adapter `name` in `module` has, and calls it in that process.
 
     Arguments and results are pickled. The answers of the methods in `remembers` are kept, for they
@@ -75,7 +75,7 @@ class Apart:
         if method not in self._remembers:
             return self._process.ask((*self._adapter, method, values, named), alive)
         if key not in self._remembered:
-            if len(self._remembered) >= MOST_REMEMBERED:
+            if len(self._remembered) >= MAX_REMEMBERED:
                 self._remembered.clear()
             question = (*self._adapter, method, values, named)
             self._remembered[key] = self._process.ask(question, alive)

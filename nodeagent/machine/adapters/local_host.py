@@ -18,7 +18,7 @@ from nodeagent.machine.adapters.downloads import Downloads, ImageFiles
 from nodeagent.machine.adapters.engine import DockerDaemon
 from nodeagent.machine.adapters.engine_images import DockerImages
 from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.helper_process import Apart
+from nodeagent.machine.adapters.helper_process import OutOfProcess
 from nodeagent.machine.adapters.metadata import MetadataService
 from nodeagent.machine.adapters.network import LocalNetwork
 from nodeagent.machine.adapters.prefetch import WITH_KEYS
@@ -32,10 +32,10 @@ _COMPUTED = (
     "unseal",
 )
 # All hosts of a process share it, with what it remembers.
-_PKI: Any = Apart("nodeagent.machine.adapters.pki", "LocalPki", _COMPUTED, WITH_KEYS)
+_PKI: Any = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki", _COMPUTED, WITH_KEYS)
 
 
-def this_machine() -> Host:
+def local_host() -> Host:
     """Return the machine this process runs on. Nothing is connected before it is used."""
     return Host(
         files=LocalFiles(),

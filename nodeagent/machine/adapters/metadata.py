@@ -22,7 +22,7 @@ PATH = "/metadata/v1.json"
 CONNECT_S = 2.0  # for the connection, and for each wait for more of the answer
 WHOLE_S = 5.0  # for the whole answer
 # User-data of 64 KiB and the vendor's beside it, each character written as \\u00XX at worst.
-MOST_BYTES = 1 << 20
+MAX_BYTES = 1 << 20
 CHUNK_BYTES = 1 << 16
 
 
@@ -63,8 +63,8 @@ class MetadataService:
         text = b""
         while chunk := answer.read1(CHUNK_BYTES):
             text += chunk
-            if len(text) > MOST_BYTES:
-                raise ValueError(f"its answer is longer than {MOST_BYTES} bytes")
+            if len(text) > MAX_BYTES:
+                raise ValueError(f"its answer is longer than {MAX_BYTES} bytes")
             if time.monotonic() > end:
                 raise NoAnswer("ask", "the metadata service", self._within_s)
         return text

@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 Answer = TypeVar("Answer")
 
-MOST_S = 300.0  # after which an answer is asked for anew in any case
+MAX_S = 300.0  # after which an answer is asked for anew in any case
 QUIET_S = 0.02  # for which nothing may have changed: a second change can have the same time
 
 # All of these change when a unit starts or ends, and on `systemctl daemon-reload`.
@@ -46,8 +46,8 @@ class Remembered(Generic[Answer]):
         is_quiet = seen[0] != _ABSENT and time.time() - max(seen)[0] > QUIET_S
         now_s = time.monotonic()
         with self._lock:
-            asked_s, known_traces, answer = self._answers.get(question, (-MOST_S, None, None))
-        if answer is not None and seen == known_traces and now_s - asked_s < MOST_S:
+            asked_s, known_traces, answer = self._answers.get(question, (-MAX_S, None, None))
+        if answer is not None and seen == known_traces and now_s - asked_s < MAX_S:
             return answer
         answer = ask()
         with self._lock:

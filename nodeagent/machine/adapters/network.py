@@ -22,7 +22,7 @@ import psutil
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, systemd_run
 from nodeagent.machine.adapters.subprocesses import run
 from nodeagent.machine.model import Interface, Listener, Rule, short_name
 
@@ -111,9 +111,8 @@ class LocalNetwork:
 
     def cut(self, address: str, port: int) -> None:
         """Have systemd run ss(8), as the agent has no power over the network itself."""
-        outside_sandbox = ("systemd-run", "--quiet", "--collect", "--wait", "--pipe")
-        peer = ("dst", address, "sport", "=", f":{port}")
-        run(*outside_sandbox, "ss", "--kill", "--tcp", "--numeric", *peer)
+        kill = ("ss", "--kill", "--tcp", "--numeric", "dst", address, "sport", "=", f":{port}")
+        run(*systemd_run.command_line(*kill, options=("--wait", "--pipe")))
 
     def watch_rules(self, wake: Callable[[], None], stop: threading.Event) -> None:
         """Have the kernel tell of it, rtnetlink(7); to listen needs no privilege."""

@@ -27,7 +27,7 @@ from nodeagent.machine.overlay_fdb import Endpoints, Neighbour, Row, Tables, par
 
 SPACES = Path("/run/docker/netns")  # an overlay network's is NUMBER-BEGINNING_OF_ITS_ID
 TIMEOUT_S = 3.0
-MOST_BYTES = 1 << 16  # that the kernel sends at once
+MAX_BYTES = 1 << 16  # that the kernel sends at once
 
 # From linux/sched.h, linux/netlink.h, linux/rtnetlink.h and linux/neighbour.h.
 CLONE_NEWNET = 0x40000000
@@ -109,7 +109,7 @@ class KernelOverlays:
     def _is_next_news_of_overlay(self) -> bool:
         """Most is of what containers learn by ARP, or of packets that are sent to all."""
         try:
-            data = self._news.recv(MOST_BYTES)
+            data = self._news.recv(MAX_BYTES)
         except OSError as error:
             if error.errno == errno.ENOBUFS:  # some was lost
                 return True
@@ -173,7 +173,7 @@ def _ask(kernel: socket.socket, kind: int, flags: int, request: bytes) -> list[b
     kernel.send(NLMSGHDR.pack(length, kind, NLM_F_REQUEST | flags, 0, 0) + request)
     bodies: list[bytes] = []
     while True:
-        for answer_kind, body in _messages(kernel.recv(MOST_BYTES)):
+        for answer_kind, body in _messages(kernel.recv(MAX_BYTES)):
             if answer_kind in (NLMSG_ERROR, NLMSG_DONE):
                 code = -struct.unpack_from("=i", body)[0]
                 if code:

@@ -32,7 +32,7 @@ from nodeagent.machine.adapters.http_calls import SocketFile
 from nodeagent.machine.adapters.subprocesses import version_output
 from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
 
-MOST_ANSWER_BYTES = 4_194_304
+MAX_ANSWER_BYTES = 4_194_304
 
 # Of adjtimex(2) and linux/timex.h: the clock is not synchronised.
 STA_UNSYNC = 0x40
@@ -180,7 +180,7 @@ class LocalProbes:
         try:
             connection.request("GET", path, headers=request_headers)
             response = connection.getresponse()
-            body: Any = _text(response.read(MOST_ANSWER_BYTES))
+            body: Any = _text(response.read(MAX_ANSWER_BYTES))
         except (OSError, http.client.HTTPException) as error:
             # In the network it means a route that prohibits, or a firewall, also for root.
             if isinstance(error, PermissionError) and url.startswith("unix:"):

@@ -42,7 +42,7 @@ _AUTHORITY = Path("certificates/swarm-root-ca.crt")
 _METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5  # types of the log's records
 _PLAIN, _SECRETBOX = 0, 1  # `MaybeEncryptedRecord.Algorithm`
 _LENGTH_BITS = 56  # of a frame's first eight bytes; those above them count its padding
-_MOST_RECORD_BYTES = 1 << 27  # swarmkit's transactions have 1.5 MB at most
+_MAX_RECORD_BYTES = 1 << 27  # swarmkit's transactions have 1.5 MB at most
 _LIFETIME = datetime.timedelta(days=90)  # swarmkit's default; the Engine renews it
 _NODE_ID_CHARACTERS = 25
 
@@ -123,7 +123,7 @@ def _records(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         while frame := int.from_bytes(file.read(8), "little"):
             size = frame & ((1 << _LENGTH_BITS) - 1)
-            if size > _MOST_RECORD_BYTES:
+            if size > _MAX_RECORD_BYTES:
                 raise ValueError(f"{path.name} is damaged")
             yield file.read(size)
             file.read(frame >> _LENGTH_BITS & 7)

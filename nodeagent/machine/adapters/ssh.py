@@ -29,8 +29,8 @@ CONNECT_S = 10
 KEPT_S = 20  # for which a connection waits for the next command
 PROBE_S = 3.0  # for a connection that only shows whether a port is filtered
 FAILED = 255  # ssh(1): its own errors, as against those of the command
-MOST_BYTES = 4 * 2**20  # of an answer; the longest tells how a Docker Engine was installed
-MOST_WORDS = 300  # characters of a machine's own message
+MAX_BYTES = 4 * 2**20  # of an answer; the longest tells how a Docker Engine was installed
+MAX_WORDS = 300  # characters of a machine's own message
 PIECE = 2**16  # bytes that are read or written at once
 
 
@@ -88,7 +88,7 @@ class SshClient:
             reason = f"no end within {timeout_s:.0f} s"
             raise HostError("run a command on", machine, reason) from error
         except _EndlessError as error:
-            reason = f"it answers with more than {MOST_BYTES // 2**20} MiB, which no node does"
+            reason = f"it answers with more than {MAX_BYTES // 2**20} MiB, which no node does"
             raise HostError("run a command on", machine, reason) from error
         except OSError as error:
             raise HostError("run", "ssh", error) from error
@@ -98,7 +98,7 @@ class SshClient:
         if exit_code == FAILED and message.endswith("verification failed."):
             raise self._distrust(machine, message)
         lines = message.splitlines() or [f"exit status {exit_code}"]
-        last_line = lines[-1][:MOST_WORDS]
+        last_line = lines[-1][:MAX_WORDS]
         if exit_code == FAILED:
             raise NotReached("log in to", machine, last_line, f"try: ssh {destination}")
         raise HostError("set up", machine, last_line)
@@ -193,13 +193,13 @@ def _find(name: str, file: str, *options: str) -> str:
 
 
 class _EndlessError(Exception):
-    """The other side has sent more than MOST_BYTES."""
+    """The other side has sent more than MAX_BYTES."""
 
 
 def _converse(command: Sequence[str], stdin: bytes, timeout_s: float) -> tuple[int, bytes, bytes]:
     """Run a program; return its exit code, and what it wrote to standard output and error.
 
-    As subprocess.run, but a program that writes more than MOST_BYTES is ended: _EndlessError.
+    As subprocess.run, but a program that writes more than MAX_BYTES is ended: _EndlessError.
     """
     deadline = time.monotonic() + timeout_s
     with (
@@ -222,7 +222,7 @@ def _converse(command: Sequence[str], stdin: bytes, timeout_s: float) -> tuple[i
                         received[key.fd] += piece
                         if not piece:
                             selector.unregister(key.fd)
-                        if len(received[key.fd]) > MOST_BYTES:
+                        if len(received[key.fd]) > MAX_BYTES:
                             raise _EndlessError
                     if time.monotonic() >= deadline:
                         raise subprocess.TimeoutExpired(command, timeout_s)

@@ -63,7 +63,7 @@ MOUNT_PROPERTIES = (
 )
 KERNELS_LIST = "/proc/self/mountinfo"  # is named where no file tells systemd of a mount
 UDEV = Path("/run/udev/data")  # what udev knows of each device, by its number
-MOST_CHARACTERS = 2000  # of a value that systemd is told; a message has some 200 KB at most
+MAX_CHARACTERS = 2000  # of a value that systemd is told; a message has some 200 KB at most
 NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
 BRACED_VARIABLE = r"\$\{(\w+)\}"
 
@@ -239,7 +239,7 @@ class SystemdManager:
             return
         lines = []
         for key, value in values.items():
-            words = value[:MOST_CHARACTERS].split()
+            words = value[:MAX_CHARACTERS].split()
             one_line = " ".join(words)
             lines.append(f"{key}={one_line}")
         # The package encodes latin-1. UTF-8 that is taken for latin-1 passes through it unchanged.

@@ -23,7 +23,7 @@ FIRST_AZURE_TIMEOUT_S = 130.0
 # Google's notice has no time in it. The power goes so long after the shutdown has begun, which by
 # default is at once (cloud.google.com/compute/docs/instances/spot#preemption-process).
 GOOGLE_NOTICE_S = 30
-MOST_BYTES = 1 << 16
+MAX_BYTES = 1 << 16
 
 _FAILURES = (OSError, http.client.HTTPException, ValueError, KeyError, TypeError, AttributeError)
 
@@ -135,7 +135,7 @@ class Notices:
                 return None
             if answer.status != http.client.OK:
                 raise ValueError(f"{answer.status} {answer.reason}")
-            return answer.read(MOST_BYTES).decode("utf-8").strip()
+            return answer.read(MAX_BYTES).decode("utf-8").strip()
 
 
 def _deadline(text: object, form: str) -> float:

@@ -24,7 +24,7 @@ from nodeagent.steps.node.identity import NODE_NAME
 CONSULS_PORTS = (8300, 8301, 8500, 8503, 8600)
 OFFSETS = (0, 1000, 2000, 3000)
 OTHER_DOMAIN = "nodeagent"  # beside a Consul of the owner's, whose names stay its own
-MOST_SERVERS = 9
+MAX_SERVERS = 9
 
 
 @dataclass(frozen=True)
@@ -73,8 +73,8 @@ class Survey:
         for node in self.manager.nodes:
             if node.is_reachable and node.id in self.left_out:
                 obstacles.append(f"the manager {node.name} is {self.left_out[node.id]}")
-        if len(self.servers) > MOST_SERVERS:
-            obstacles.append(f"a cluster has {MOST_SERVERS} servers at most: docker node demote")
+        if len(self.servers) > MAX_SERVERS:
+            obstacles.append(f"a cluster has {MAX_SERVERS} servers at most: docker node demote")
         if obstacles:
             raise RefusedError("; ".join(obstacles))
 

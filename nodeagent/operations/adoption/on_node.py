@@ -13,9 +13,9 @@ from nodeagent.errors import HostError, RefusedError, Secret
 from nodeagent.features.drain.drain_client import Drainer, Say
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import metadata
 from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import Spec
+from nodeagent.steps.node import node_spec
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.records import drain_records
 from nodeagent.steps.records.kv_keys import Keys
@@ -40,7 +40,7 @@ def adoption_of(spec: Spec, host: Host) -> Adoption:
         return present
     if host.files.exists(paths.SWARM_MODE):
         raise RefusedError("this machine is a node already, and its Swarm is the cluster's")
-    address = address_of(metadata.settle(spec, host), host)
+    address = address_of(node_spec.with_address(spec, host), host)
     offset = (spec.consul.port_offset or 0) - paths.CONSUL_OFFSET
     ports = {"127.0.0.1": paths.CONSUL_HTTP_PORT, address: paths.CONSUL_GOSSIP_PORT}
     places = [f"{where}:{port + offset}" for where, port in ports.items()]
@@ -116,7 +116,7 @@ def switch(drainer: Drainer, converge: Callable[[], Cycle], say: Say, *, is_as_f
         return  # also where its cluster never came about
     cycle = converge()
     if not cycle.is_ready:
-        raise RefusedError(cycle.sentence)
+        raise RefusedError(cycle.message)
     if _has_asked(drainer):
         drainer.take_back()
         drainer.wait_until_back()
@@ -138,7 +138,7 @@ def _drain(drainer: Drainer, say: Say) -> None:
     if answer.state != "done":
         if request.why == drain_records.OPTIONS:
             drainer.take_back()
-        raise RefusedError(f"{answer.sentence}; correct that, or first: nodeagent drain --force")
+        raise RefusedError(f"{answer.message}; correct that, or first: nodeagent drain --force")
 
 
 def release(spec: Spec, host: Host) -> None:

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
+    DaemonReload,
+    DisableRestartPolicy,
     DisableUnit,
-    LetEnd,
-    ReloadUnits,
     RemoveContainer,
     RemoveFile,
     StartContainer,
@@ -31,7 +31,7 @@ from nodeagent.converge.plan import Plan, block, change, wait
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.leave.departure_state import DepartureState
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.swarm import swarm_nodes
@@ -54,7 +54,7 @@ class Notice:
     swarm_id: str  # the id of its Engine in the Swarm; "-" for none
 
 
-def read_notice(spec: Spec, state: DepartureState) -> Notice:
+def read_notice(spec: NodeSpec, state: DepartureState) -> Notice:
     """Read what has been told so far, but nothing about an earlier id of this Engine."""
     keys = kv_keys.Keys(spec.key_prefix)
     key = keys.leaving(state.node)
@@ -75,7 +75,7 @@ def write_notice(notice: Notice, phase: str, reason: str) -> Plan:
 # -- the quorum
 
 
-def keep_quorum(spec: Spec, state: DepartureState, fix: str) -> Plan | None:
+def keep_quorum(spec: NodeSpec, state: DepartureState, fix: str) -> Plan | None:
     """Block a node that cannot be spared, by the other servers that answer.
 
     A worker has no vote in Consul, but somebody may have made it a manager by hand.
@@ -90,7 +90,7 @@ def keep_quorum(spec: Spec, state: DepartureState, fix: str) -> Plan | None:
     return block(loss, fix=fix)
 
 
-def _loss_in_consul(spec: Spec, state: DepartureState) -> str:
+def _loss_in_consul(spec: NodeSpec, state: DepartureState) -> str:
     """Return why Consul's servers cannot spare this one; "" if they can.
 
     Those that answer have to be a majority of those that are left, and of the number in the spec:
@@ -218,19 +218,19 @@ def _end_container(state: DepartureState) -> Plan:
     name = consul_config.CONTAINER
     if not state.consul_answers:
         return change(RemoveContainer(name))
-    return change(LetEnd(name), LeaveConsul(), RemoveContainer(name))
+    return change(DisableRestartPolicy(name), LeaveConsul(), RemoveContainer(name))
 
 
 def _end_unit(state: DepartureState) -> Plan:
     changes: list[Change] = [
         WriteFile(paths.CONSUL_MAY_END, NO_RESTART, 0o644),
-        ReloadUnits(),
+        DaemonReload(),
     ]
     if state.consul_answers:
         changes.append(LeaveConsul())
     changes += [
         DisableUnit(paths.CONSUL_UNIT),
         RemoveFile(paths.CONSUL_MAY_END),
-        ReloadUnits(),
+        DaemonReload(),
     ]
     return change(*changes)

@@ -17,13 +17,13 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.converge.cluster_changes import CLUSTER_LABEL
-from nodeagent.converge.plan import Step
+from nodeagent.converge.plan import AnyStep
 from nodeagent.errors import HostError, SpecError
 from nodeagent.features.drain.drain_client import Drainer
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.secrets import ServerSecrets, load
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port, membership
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.engine import step as engine
@@ -61,7 +61,7 @@ class DepartureState:
     nodes: tuple[SwarmNode, ...] | None = None  # None: no manager, or one without a quorum
     tasks: int = 0  # of services, on this node; as a manager counts them
     has_tasks: bool = False  # by its own Engine
-    engine_parts: tuple[tuple[Step, Any], ...] = ()  # a classic Swarm's steps, and what they see
+    engine_parts: tuple[tuple[AnyStep, Any], ...] = ()  # a classic Swarm's steps, and what they see
 
     system_engine: Unit = _NO_UNIT
     containers: Mapping[str, str] = field(default_factory=dict)  # the System Engine's, with status
@@ -108,7 +108,7 @@ class DepartureState:
         return self.entries.get(key, ABSENT)
 
 
-def observe(spec: Spec, host: Host) -> DepartureState:
+def observe(spec: NodeSpec, host: Host) -> DepartureState:
     state = _observe_machine(spec, host)
     state = _with_containers(host, state)
     state = _with_engine_parts(spec, host, state)
@@ -124,7 +124,7 @@ def observe(spec: Spec, host: Host) -> DepartureState:
     return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # the owner's: it stays in that
 
 
-def _observe_machine(spec: Spec, host: Host) -> DepartureState:
+def _observe_machine(spec: NodeSpec, host: Host) -> DepartureState:
     """Read this machine's own files and units, and ask its Engine."""
     engine_info = host.engine.info()
     identity = host.files.read(paths.IDENTITY)
@@ -161,7 +161,7 @@ def _secrets_copies(host: Host) -> tuple[str, ...]:
 
 def _kept_directories(host: Host) -> tuple[str, ...]:
     kept = []
-    for directory in (paths.COLD, paths.ASIDE):
+    for directory in (paths.RECOVERY_COPIES, paths.QUARANTINE):
         if host.files.names(directory):
             kept.append(str(directory))
     return tuple(kept)
@@ -181,7 +181,7 @@ def _with_containers(host: Host, state: DepartureState) -> DepartureState:
     return replace(state, containers=containers)
 
 
-def _with_engine_parts(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+def _with_engine_parts(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
     """In a classic Swarm, add what the steps see that gave the Engine its port and its options."""
     recorded_mode = host.files.read(paths.SWARM_MODE) or ""
     if recorded_mode.strip() != "classic":
@@ -216,7 +216,7 @@ def _with_swarm_nodes(host: Host, state: DepartureState) -> DepartureState:
     return replace(state, nodes=nodes, tasks=tasks)
 
 
-def _with_consul(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+def _with_consul(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
     if not state.has_consul:
         return state
     agent = host.consul.self()
@@ -245,7 +245,7 @@ def _with_consul(spec: Spec, host: Host, state: DepartureState) -> DepartureStat
     return state
 
 
-def _with_tasks(spec: Spec, host: Host, state: DepartureState) -> DepartureState:
+def _with_tasks(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
     drainer = Drainer(spec, host, state.node)
     if state.entries is None or not state.agent.is_active or not drainer.has_able_server():
         return state
@@ -264,7 +264,7 @@ def _with_consul_servers(host: Host, state: DepartureState) -> DepartureState:
     )
 
 
-def out_of_classic(spec: Spec) -> Spec:
+def out_of_classic(spec: NodeSpec) -> NodeSpec:
     """Return the spec of the same node in a native Swarm, which has nothing of a classic one.
 
     The steps `port` and `engine` undo their part by it without the cluster's keys and tokens, which
@@ -274,7 +274,7 @@ def out_of_classic(spec: Spec) -> Spec:
     return replace(spec, swarm=native_swarm)
 
 
-def _is_clusters_swarm(spec: Spec, host: Host, state: DepartureState, swarm: SwarmInfo) -> bool:
+def _is_clusters_swarm(spec: NodeSpec, host: Host, state: DepartureState, swarm: SwarmInfo) -> bool:
     """Whether this Engine's Swarm is the cluster's, and not one of the machine's owner."""
     keys = swarm_record.Keys.of(spec)
     record = state.entry(keys.worker_entry)

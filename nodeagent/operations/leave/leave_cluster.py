@@ -20,16 +20,16 @@ from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
     DisableUnit,
-    Keep,
+    MoveFile,
     RemoveContainer,
     RemoveFile,
     RemoveTree,
 )
 from nodeagent.converge.cluster_changes import ChangeSwarmNode, LeaveSwarm, UpdateRecord
-from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.operations.leave import departure, role_change
 from nodeagent.operations.leave.departure_state import CLUSTER_FILES, DepartureState, observe
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.records.drain_records import LEAVE, Answer, Request
 from nodeagent.steps.records.kv_keys import Keys
@@ -39,7 +39,7 @@ _LEAVE = LeaveSwarm("this node leaves its cluster")
 
 
 def diff(
-    spec: Spec, state: DepartureState, *, without_quorum: bool = False, attempt: str = "1"
+    spec: NodeSpec, state: DepartureState, *, without_quorum: bool = False, attempt: str = "1"
 ) -> Plan:
     """Leave the cluster: the Swarm first, then Consul, and this node's record last.
 
@@ -61,7 +61,7 @@ def diff(
     )
 
 
-def _prepare(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
     """Have the quorum spare this node, and everybody there whom leaving takes."""
     if without_quorum:
         return departure.start_system_engine(state)
@@ -72,7 +72,7 @@ def _prepare(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan
     )
 
 
-def _move_tasks(spec: Spec, state: DepartureState, attempt: str) -> Plan | None:
+def _move_tasks(spec: NodeSpec, state: DepartureState, attempt: str) -> Plan | None:
     """Have this node's tasks run elsewhere, while it is still a member like any other."""
     if not state.machine:
         return None
@@ -88,8 +88,8 @@ def _move_tasks(spec: Spec, state: DepartureState, attempt: str) -> Plan | None:
     if answer is None or answer.id != attempt:
         return wait("a server to move this node's tasks")
     if answer.state == "stopped":
-        return block(answer.sentence, fix="correct that; or first: nodeagent drain --force")
-    return None if answer.state == "done" else wait(answer.sentence.removeprefix("waiting for "))
+        return block(answer.message, fix="correct that; or first: nodeagent drain --force")
+    return None if answer.state == "done" else wait(answer.message.removeprefix("waiting for "))
 
 
 def _stop_agent(state: DepartureState) -> Plan | None:
@@ -101,7 +101,7 @@ def _stop_agent(state: DepartureState) -> Plan | None:
     return change(DisableUnit(paths.AGENT_UNIT))
 
 
-def _leave_swarm(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
     """Drain, demote, leave; None once this Engine is in no Swarm."""
     if state.swarm is None:
         if without_quorum:
@@ -127,7 +127,7 @@ def _leave_swarm(spec: Spec, state: DepartureState, *, without_quorum: bool) -> 
     return wait("a server to confirm that no task of a service is left on this node")
 
 
-def _leave_swarm_as_manager(spec: Spec, state: DepartureState, *, without_quorum: bool) -> Plan:
+def _leave_swarm_as_manager(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan:
     """Move this manager's tasks away and have it be a worker, which can leave."""
     own = state.own
     notice = departure.read_notice(spec, state)
@@ -154,7 +154,7 @@ def _leave_swarm_as_manager(spec: Spec, state: DepartureState, *, without_quorum
     return wait(departure.DEMOTION)
 
 
-def _undo_classic_swarm(spec: Spec, state: DepartureState) -> Plan | None:
+def _undo_classic_swarm(spec: NodeSpec, state: DepartureState) -> Plan | None:
     """Take a classic Swarm's containers and the Engine's options for it from this node.
 
     The Engine keeps its networks in Consul there, so it cannot go on as it is. The options of a
@@ -174,7 +174,7 @@ def _undo_classic_swarm(spec: Spec, state: DepartureState) -> Plan | None:
     return None
 
 
-def _tell_servers(spec: Spec, state: DepartureState) -> Plan | None:
+def _tell_servers(spec: NodeSpec, state: DepartureState) -> Plan | None:
     """Take this node's services out of Consul, and say there that it has left."""
     if state.entries is None:
         return None
@@ -195,8 +195,8 @@ def _forget_cluster(state: DepartureState) -> Plan:
     if unit.exists and is_in_use:
         changes.append(DisableUnit(paths.SYSTEM_ENGINE_UNIT))
     if state.consul_data:
-        directory = paths.ASIDE / f"consul-{state.now_s:.0f}"
-        changes.append(Keep(paths.CONSUL_DATA, directory))
+        directory = paths.QUARANTINE / f"consul-{state.now_s:.0f}"
+        changes.append(MoveFile(paths.CONSUL_DATA, directory))
     changes.append(RemoveTree(paths.CONSUL_CONFIG.parent))
     changes.append(RemoveTree(paths.CONSUL_TOKENS))
     for path in CLUSTER_FILES:
@@ -206,10 +206,10 @@ def _forget_cluster(state: DepartureState) -> Plan:
     return change(*changes)
 
 
-TURN = Step("role", requires=(), observe=observe, diff=role_change.settle)
+ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.settle)
 
 
-def leave(*, without_quorum: bool, attempt: str = "1") -> Step:
+def leave(*, without_quorum: bool, attempt: str = "1") -> AnyStep:
     """Return the one step of `nodeagent leave`."""
     leave_cluster = functools.partial(diff, without_quorum=without_quorum, attempt=attempt)
     return Step("leave", requires=(), observe=observe, diff=leave_cluster)

@@ -22,7 +22,7 @@ from nodeagent.converge.plan import Plan, block, change, done, wait
 from nodeagent.machine import json_text
 from nodeagent.operations.leave import departure
 from nodeagent.operations.leave.departure_state import DepartureState
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node.identity import recorded_role
 from nodeagent.steps.records import kv_keys
 
@@ -32,14 +32,14 @@ _BRING_SECRETS = (
 )
 
 
-def settle(spec: Spec, state: DepartureState) -> Plan:
+def settle(spec: NodeSpec, state: DepartureState) -> Plan:
     """Be in the cluster in the role of the spec, and under the name of the machine."""
     if state.new_name and state.role == spec.role:
         return _rename(spec, state)
     return change_role(spec, state)
 
 
-def _rename(spec: Spec, state: DepartureState) -> Plan:
+def _rename(spec: NodeSpec, state: DepartureState) -> Plan:
     """End what was there under the old name; the steps begin anew under the new one."""
     plan = (
         departure.start_system_engine(state)
@@ -59,7 +59,7 @@ def _rename(spec: Spec, state: DepartureState) -> Plan:
     )
 
 
-def _leave_old_name(spec: Spec, state: DepartureState) -> Plan | None:
+def _leave_old_name(spec: NodeSpec, state: DepartureState) -> Plan | None:
     """Tell the servers that nobody has the old name any more, so that they forget it."""
     if state.entries is None:
         return None
@@ -75,7 +75,7 @@ def _leave_old_name(spec: Spec, state: DepartureState) -> Plan | None:
     return change(UpdateRecord(key, f"left {swarm_id}", notice.index, reason))
 
 
-def change_role(spec: Spec, state: DepartureState) -> Plan:
+def change_role(spec: NodeSpec, state: DepartureState) -> Plan:
     """Leave the role that the record names, so that the one of the spec can be taken up."""
     present_role = recorded_role(state.identity)
     if present_role in ("", spec.role):
@@ -85,13 +85,13 @@ def change_role(spec: Spec, state: DepartureState) -> Plan:
     return _become_worker(spec, state)
 
 
-def _become_server(spec: Spec, state: DepartureState) -> Plan:
+def _become_server(spec: NodeSpec, state: DepartureState) -> Plan:
     if state.problem:
         return block(f"this worker is to be a server: {state.problem}", fix=_BRING_SECRETS)
     return change(_update_identity(state, "role", spec.role))
 
 
-def _become_worker(spec: Spec, state: DepartureState) -> Plan:
+def _become_worker(spec: NodeSpec, state: DepartureState) -> Plan:
     if state.kept:
         directories = " and ".join(state.kept)
         return block(
@@ -110,7 +110,7 @@ def _become_worker(spec: Spec, state: DepartureState) -> Plan:
     )
 
 
-def _give_up_server_name(spec: Spec, state: DepartureState) -> Plan | None:
+def _give_up_server_name(spec: NodeSpec, state: DepartureState) -> Plan | None:
     keys = kv_keys.Keys(spec.key_prefix)
     server_keys = (keys.server(state.node), keys.release(state.node))
     present_keys = tuple(key for key in server_keys if key in (state.entries or {}))
@@ -130,7 +130,7 @@ def _stop_managing(state: DepartureState) -> Plan | None:
     return None
 
 
-def _remove_server_files(spec: Spec, state: DepartureState) -> Plan:
+def _remove_server_files(spec: NodeSpec, state: DepartureState) -> Plan:
     """Remove what only a server may have, and record the new role; Consul's node id stays."""
     server_files = []
     for name in state.consul_data:

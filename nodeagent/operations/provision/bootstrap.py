@@ -53,7 +53,7 @@ LOGIN_S = 90.0  # for one that answers and refuses the login
 PAUSE_S = 7.0  # between two attempts: `ufw limit ssh` refuses the sixth in 30 s, and all after it
 COMMAND_S = 60.0  # for a command that only looks
 INSTALL_S = 1500.0  # a plain image gets a Docker Engine first
-MOST_AT_ONCE = 16  # machines
+MAX_AT_ONCE = 16  # machines
 # cloud-init may still install packages, and would run the script beside this.
 INSTALL = f"""
 ! command -v cloud-init >/dev/null || cloud-init status --wait >/dev/null || :
@@ -184,7 +184,7 @@ class Bootstrap:
             file = order.directory / f"{role}.yaml"
             user_data[file] = self._user_data(order.servers[0], role)
         cluster_files.write(user_data, self.files)
-        self.say(f"ports: {ports.sentence(self._spec_in(file).ports)}")
+        self.say(f"ports: {ports.message(self._spec_in(file).ports)}")
         return list(user_data)
 
     def _spec_in(self, user_data: Path) -> Spec:
@@ -193,7 +193,7 @@ class Bootstrap:
 
     def at_once(self, do: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
         """Do it with all machines at the same time; return the results in the targets' order."""
-        with ThreadPoolExecutor(MOST_AT_ONCE) as pool:
+        with ThreadPoolExecutor(MAX_AT_ONCE) as pool:
             return list(pool.map(do, targets))
 
     # -- what the machines are

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.converge.changes import RunBeside
+from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 
@@ -31,6 +31,8 @@ def compile_beside(host: Host, python: str, packages: Path) -> None:
     lenient = "SuccessExitStatus=1"  # compileall's, when it has had to leave a module out
     purpose = "compile its modules"
     try:
-        RunBeside(paths.COMPILE_UNIT, purpose, command, (*idle, lenient), waits=False).apply(host)
+        StartTransientUnit(
+            paths.COMPILE_UNIT, purpose, command, (*idle, lenient), waits=False
+        ).apply(host)
     except HostError:
         host.files.compile(packages)

@@ -21,10 +21,9 @@ from nodeagent.converge.changes import Change, WriteFile
 from nodeagent.errors import HostError, SpecError
 from nodeagent.features.ports import cluster_ports
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import metadata
 from nodeagent.spec.address import Interfaces, address_of, private_range, subnet_of
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.node import dns
+from nodeagent.steps.node import dns, node_spec
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +70,7 @@ def openings(node: Spec, host: Host) -> list[Change]:
     if allows_gossip and not host.files.exists(RECORD):
         return []
     try:
-        settled_spec = metadata.settle(node, host)
+        settled_spec = node_spec.with_address(node, host)
         interfaces = host.network.interfaces()
         address = address_of(settled_spec, host)
     except (HostError, SpecError):

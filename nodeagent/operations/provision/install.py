@@ -25,9 +25,9 @@ import nodeagent
 from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
+    DaemonReload,
     EnableUnit,
     Link,
-    ReloadUnits,
     RemoveFile,
     RemoveTree,
     WriteFile,
@@ -293,7 +293,7 @@ def plan(
     if is_new:
         changes.insert(0, WriteFile(PENDING, "", 0o600))
     if has_unread_units:
-        changes.append(ReloadUnits())
+        changes.append(DaemonReload())
     is_to_run = start and has_spec
     if is_to_run and (is_new or not _is_agent_active(host)):
         changes.append(StartAgent())

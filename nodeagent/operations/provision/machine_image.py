@@ -16,15 +16,15 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.agent.cloned_disk import BESIDE
-from nodeagent.converge.changes import ReloadUnits, RemoveTree, StopUnit, WriteFile
-from nodeagent.converge.cycle import Apply, make, run_cycle
-from nodeagent.converge.plan import Plan, Step, done
+from nodeagent.converge.changes import DaemonReload, RemoveTree, StopUnit, WriteFile
+from nodeagent.converge.cycle import Apply, apply_change, run_cycle
+from nodeagent.converge.plan import AnyStep, Plan, Step, done
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine.protocols import Host
 from nodeagent.operations import reset
 from nodeagent.operations.provision import baked_settings
 from nodeagent.operations.provision.cloud_config import STAGE
-from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_runtime
 from nodeagent.steps.consul import step as consul
@@ -53,7 +53,7 @@ _WRITERS = (
 )
 
 
-def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
+def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     """Prepare on this machine what the cluster's nodes have in common.
 
     That is Consul's image or program, the Engine's options, and the kernel's command line. For a
@@ -63,10 +63,10 @@ def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
     Raises RefusedError when an operator must act, and HostError when it was not done in `BAKE_S`.
     """
     shared = {field.name: getattr(cluster, field.name) for field in fields(Cluster)}
-    asked = Spec(**shared, role="worker")  # a spec needs a role, and a cluster file has none
-    asked = consul_runtime.choose(asked, host)
+    written = Spec(**shared, role="worker")  # a spec needs a role, and a cluster file has none
+    asked = NodeSpec(consul_runtime.choose(written, host))  # an image has no address of its own
     swarm_mode = mode.decide(asked, host)
-    steps: tuple[Step, ...] = _BAKED
+    steps: tuple[AnyStep, ...] = _BAKED
     if swarm_mode.is_classic:
         steps = (*_BAKED, _SWARM)
     node = replace(
@@ -80,9 +80,9 @@ def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
     cycle = run_cycle(node, host, steps, lambda _: None, apply)
     while not cycle.is_ready:
         if cycle.is_blocked:
-            raise RefusedError(cycle.sentence)
+            raise RefusedError(cycle.message)
         if host.clock.monotonic() > deadline:
-            raise HostError("bake", "this machine", cycle.sentence)
+            raise HostError("bake", "this machine", cycle.message)
         host.clock.wait(PAUSE_S)
         cycle = run_cycle(node, host, steps, lambda _: None, apply)
     if node.consul.runtime != "unit":  # else clones give the archive to further machines
@@ -90,7 +90,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = make) -> None:
     drop_in = consul_runtime.missing_drop_in(node, host)
     if drop_in is not None:
         apply(drop_in, host)
-        apply(ReloadUnits(), host)
+        apply(DaemonReload(), host)
     record = baked_settings.record(cluster)
     if host.files.read(paths.BAKED) != record:
         apply(WriteFile(paths.BAKED, record, 0o600), host)
@@ -105,13 +105,13 @@ def _some_address(host: Host) -> str:
     raise RefusedError("this machine has no IPv4 address but the loopback's: connect it first")
 
 
-def _has_consul(spec: Spec, state: ConsulState) -> Plan:
+def _has_consul(spec: NodeSpec, state: ConsulState) -> Plan:
     # In the System Engine is only what stays there.
     unfinished = consul.program(spec, replace(state, stays=True))
     return unfinished or done("Consul can be started")
 
 
-def _has_classic_swarm(spec: Spec, state: membership.MembershipState) -> Plan:
+def _has_classic_swarm(spec: NodeSpec, state: membership.MembershipState) -> Plan:
     unfinished = membership.containers_run(spec, state, ())
     return unfinished or done("a classic Swarm can be started")
 
@@ -146,7 +146,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.ENGINE_SIGNED,
             paths.ENGINE_TLS,
             paths.ENGINE_ENVIRONMENT,
-            paths.COLD,
+            paths.RECOVERY_COPIES,
             paths.BACKUPS,
             paths.BACKUP_WORK,
             paths.RESTORE_FILES,
@@ -157,15 +157,15 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.ORIGINALS / f"{paths.SPEC.name}.*",
             paths.IDENTITY,
             paths.DISKS,
-            paths.ASIDE,
+            paths.QUARANTINE,
             paths.SWARM_MODE,
             paths.KERNEL_REBOOT,
             paths.UPDATES,
-            paths.UPDATE_TURN,
-            paths.UPDATE_ASKED,
+            paths.UPDATE_SLOT,
+            paths.UPDATE_REQUESTED,
             paths.ADOPTED,
-            paths.WENT_DOWN,
-            paths.TRAITS_TOLD,
+            paths.DRAINED_AT_SHUTDOWN,
+            paths.TRAITS_PUBLISHED,
             paths.PAUSED,
             paths.RESTORING,
             paths.DNS_ENVIRONMENT,
@@ -203,8 +203,8 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
         ),
         "it is about this machine, not about its clones": (
             paths.TIMELINE,
-            paths.PICTURES,
-            paths.TAKEN_BACK,
+            paths.SNAPSHOTS,
+            paths.REVERTED_FILES,
             logs / "journal/*",
             logs / "*.log",
             logs / "*.log.*",
@@ -301,7 +301,7 @@ class Try:
             log.warning("%s", error)
 
 
-def seal(host: Host, *, force: bool = False, apply: Apply = make) -> None:
+def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> None:
     """Remove what must not be in an image, and keep what `bake` has prepared.
 
     After a kill, a second run goes on. Unless `force`, it raises RefusedError when a member of a

@@ -41,7 +41,7 @@ from nodeagent.operations.recover.recovery_changes import (
     StopEngine,
 )
 from nodeagent.operations.recover.recovery_state import UNKNOWN, RecoveryState, observe
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.swarm.orphaned_workers import ASK_AGAIN
@@ -65,7 +65,7 @@ class Request:
     rejoin: bool = False  # join the server that has recovered, instead of going on alone
 
 
-def diff(spec: Spec, state: RecoveryState, request: Request) -> Plan:
+def diff(spec: NodeSpec, state: RecoveryState, request: Request) -> Plan:
     """Have this server lead Consul alone, then the Swarm, then forget the servers that are gone."""
     if state.raft is None and state.damage and "raft" not in state.copies:
         return _replace_database(spec, state, request)
@@ -78,7 +78,7 @@ def diff(spec: Spec, state: RecoveryState, request: Request) -> Plan:
     return _lead_consul_alone(spec, state, state.raft, request)
 
 
-def _replace_database(spec: Spec, state: RecoveryState, request: Request) -> Plan:
+def _replace_database(spec: NodeSpec, state: RecoveryState, request: Request) -> Plan:
     """Set aside a database that Consul cannot read: others have its contents, or nobody has.
 
     The only server of its cluster begins anew with an empty one. Its Swarm is still there, and the
@@ -96,7 +96,7 @@ def _replace_database(spec: Spec, state: RecoveryState, request: Request) -> Pla
     return block(f"Consul cannot read its database here: {state.damage}", fix=fix)
 
 
-def _lead_consul_alone(spec: Spec, state: RecoveryState, raft: Raft, request: Request) -> Plan:
+def _lead_consul_alone(spec: NodeSpec, state: RecoveryState, raft: Raft, request: Request) -> Plan:
     if not state.others:
         return wait("Consul to lead alone")
     own_peers = [peer for peer in raft.peers if peer.address == state.address]
@@ -164,13 +164,13 @@ def _has_strangers(state: RecoveryState, otherwise: str) -> Plan:
     )
 
 
-def _stop_consul(spec: Spec) -> Change:
+def _stop_consul(spec: NodeSpec) -> Change:
     if spec.consul.runtime == "container":  # the step `consul` makes it anew, with the same data
         return RemoveContainer(consul_config.CONTAINER)
     return StopUnit(paths.CONSUL_UNIT, "recover changes its data")
 
 
-def _go_on_with_leader(spec: Spec, state: RecoveryState, request: Request) -> Plan:
+def _go_on_with_leader(spec: NodeSpec, state: RecoveryState, request: Request) -> Plan:
     """Recover the Swarm, and forget who is gone, if a recovery is under way."""
     is_under_way = _is_under_way(spec, state, request)
     if state.is_native and state.swarm is None and is_under_way:
@@ -197,7 +197,7 @@ def _go_on_with_leader(spec: Spec, state: RecoveryState, request: Request) -> Pl
     return _end(state, request)
 
 
-def _is_under_way(spec: Spec, state: RecoveryState, request: Request) -> bool:
+def _is_under_way(spec: NodeSpec, state: RecoveryState, request: Request) -> bool:
     """Whether this run or one that was killed has had Consul go on alone.
 
     Then there are copies of this run, or servers that are gone and have no vote are still known to
@@ -264,7 +264,7 @@ def _voteless(state: RecoveryState, request: Request) -> set[str]:
     return set(request.gone) - state.answering - voters
 
 
-def _forget(spec: Spec, state: RecoveryState, request: Request) -> list[Change]:
+def _forget(spec: NodeSpec, state: RecoveryState, request: Request) -> list[Change]:
     """Take the servers that are gone out of the Swarm, and then out of Consul."""
     gone = _voteless(state, request)
     changes: list[Change] = []
@@ -282,7 +282,7 @@ def _forget(spec: Spec, state: RecoveryState, request: Request) -> list[Change]:
     return changes
 
 
-def _rejoin(spec: Spec, state: RecoveryState, request: Request) -> Plan:
+def _rejoin(spec: NodeSpec, state: RecoveryState, request: Request) -> Plan:
     """Set aside what keeps this survivor from the server that has recovered.
 
     The agent then joins it as on a new machine.
@@ -302,7 +302,7 @@ def _rejoin(spec: Spec, state: RecoveryState, request: Request) -> Plan:
     return done("the agent does the rest")
 
 
-def _rejoin_consul(spec: Spec, state: RecoveryState, request: Request) -> Plan:
+def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: Request) -> Plan:
     """Have Consul begin anew: by its present raft it finds no leader."""
     if "raft" in state.copies:
         return wait("the recovered server to accept this one")
@@ -356,7 +356,7 @@ def evidence(state: RecoveryState) -> Iterator[str]:
         yield f"Swarm: {state.swarm.error or state.swarm.state}"
 
 
-def show(spec: Spec, host: Host, request: Request, say: Say) -> None:
+def show(spec: NodeSpec, host: Host, request: Request, say: Say) -> None:
     """Say how the cluster stands and what `recover` would do; changes nothing.
 
     If the request names nobody, all servers that do not answer are taken for gone. Raises
@@ -398,7 +398,9 @@ def _is_whole(state: RecoveryState) -> bool:
     return bool(state.others)
 
 
-def _later_changes(spec: Spec, state: RecoveryState, raft: Raft, request: Request) -> list[Change]:
+def _later_changes(
+    spec: NodeSpec, state: RecoveryState, raft: Raft, request: Request
+) -> list[Change]:
     """Return what will be left to do once Consul has this server alone for a leader."""
     changes: list[Change] = []
     if state.is_native:
@@ -410,7 +412,7 @@ def _later_changes(spec: Spec, state: RecoveryState, raft: Raft, request: Reques
     return changes
 
 
-def recover(spec: Spec, host: Host, request: Request, say: Say, apply: Apply) -> None:
+def recover(spec: NodeSpec, host: Host, request: Request, say: Say, apply: Apply) -> None:
     """Recover, or rejoin, and say each change before it is made and what to do next.
 
     No agent makes a round meanwhile. Raises RefusedError when it must not be done, HostError when
@@ -419,7 +421,7 @@ def recover(spec: Spec, host: Host, request: Request, say: Say, apply: Apply) ->
     run = _Run(spec, host, request, say, apply)
     with between_rounds(host):
         plan = run.to_the_end()
-    place = paths.COLD
+    place = paths.RECOVERY_COPIES
     if run.state is not None and run.state.copies:
         place = request.cold
     say(f"done: {plan.summary}; what was there before is in {place}")
@@ -434,7 +436,7 @@ def recover(spec: Spec, host: Host, request: Request, say: Say, apply: Apply) ->
 class _Run:
     """Observes, plans and makes changes, again and again, and says each thing once."""
 
-    spec: Spec
+    spec: NodeSpec
     host: Host
     request: Request
     say: Say
@@ -475,7 +477,7 @@ class _Run:
         plan = diff(self.spec, state, self.request)
         has_failed = consul_result.state in ("blocked", "failing")
         if state.raft is None and has_failed and plan.waits_for:
-            plan = wait(f"Consul, which is {cycle.sentence}")
+            plan = wait(f"Consul, which is {cycle.message}")
         if not self.has_evidence:
             self.has_evidence = True
             lines = evidence(state)
@@ -503,4 +505,4 @@ def _refuse_if_blocked(plan: Plan, state: RecoveryState) -> None:
 def cold(now: float) -> Path:
     """Return the directory for the copies of a run that begins at `now`, in s since 1970."""
     utc = time.gmtime(now)
-    return paths.COLD / time.strftime("%Y-%m-%dT%H%M%SZ", utc)
+    return paths.RECOVERY_COPIES / time.strftime("%Y-%m-%dT%H%M%SZ", utc)

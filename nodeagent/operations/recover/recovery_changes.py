@@ -18,7 +18,7 @@ from nodeagent.machine import json_text
 from nodeagent.machine.model import RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.rotate_keys import Rotation
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 
 PEERS = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed
 
@@ -54,7 +54,7 @@ class KeepCopy:
         return f"copy {self.path} to {self.to}"
 
     def apply(self, host: Host) -> None:
-        host.files.make_private_directory(paths.COLD)
+        host.files.make_private_directory(paths.RECOVERY_COPIES)
         host.files.make_private_directory(self.to.parent)
         host.files.copy_tree(self.path, self.to)
 
@@ -134,7 +134,7 @@ class ForgetServer:
     """Take a server that is gone out of Consul: its tokens, its membership, its entries."""
 
     name: str
-    spec: Spec
+    spec: NodeSpec
 
     def __str__(self) -> str:
         return f"take {self.name} and its tokens out of Consul"

@@ -24,7 +24,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import voter_names
 from nodeagent.steps.consul.consul_config import CONTAINER
 from nodeagent.steps.records import kv_keys, swarm_record
@@ -85,7 +85,7 @@ def _has_no_leader(swarm: SwarmInfo | None) -> bool:
     return swarm.state in ("pending", "error", UNKNOWN)
 
 
-def observe(spec: Spec, host: Host, cold: Path) -> RecoveryState:
+def observe(spec: NodeSpec, host: Host, cold: Path) -> RecoveryState:
     """Look at this server and its cluster.
 
     `cold` is the directory for this run's copies. A missing leader is waited for, for `QUIET_S`.
@@ -114,7 +114,7 @@ def observe(spec: Spec, host: Host, cold: Path) -> RecoveryState:
     return state
 
 
-def _damage_or_answer(spec: Spec, host: Host) -> str:
+def _damage_or_answer(spec: NodeSpec, host: Host) -> str:
     """Wait until Consul answers, or has ended and says why; return what `_damage` does."""
 
     def is_open(damage: str) -> bool:
@@ -123,7 +123,7 @@ def _damage_or_answer(spec: Spec, host: Host) -> str:
     return _patiently(host, lambda: _damage(spec, host), is_open)
 
 
-def _damage(spec: Spec, host: Host) -> str:
+def _damage(spec: NodeSpec, host: Host) -> str:
     """Return what a Consul that ends at each start says of its database; "" if that is whole.
 
     One that runs has begun anew since, whatever its log says.
@@ -178,7 +178,7 @@ def _strangers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]:
     return {server.address: server.name for server in strangers}
 
 
-def _observe_with_leader(spec: Spec, host: Host, state: RecoveryState) -> RecoveryState:
+def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> RecoveryState:
     """Add what only a Consul with a leader can tell, and the Swarm that it is compared with."""
     if state.is_native:
         swarm = _patiently(host, lambda: _swarm(host), _has_no_leader)
@@ -201,7 +201,7 @@ def _observe_with_leader(spec: Spec, host: Host, state: RecoveryState) -> Recove
     )
 
 
-def _recorded_servers(spec: Spec, host: Host) -> set[str]:
+def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
     """Return the names of the servers that have a key of their own in Consul.
 
     A new leader takes servers that its gossip does not know out of the catalogue by itself. Their
@@ -213,7 +213,7 @@ def _recorded_servers(spec: Spec, host: Host) -> set[str]:
     return {key.removeprefix(key_prefix) for key in entries}
 
 
-def _recorded_swarm_id(spec: Spec, host: Host) -> str:
+def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
     """Return the id of the cluster's Swarm; "" if the record has none or cannot be read."""
     key = swarm_record.Keys.of(spec).state
     entries = host.consul.get(key)

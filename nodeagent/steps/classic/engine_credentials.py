@@ -41,7 +41,7 @@ from nodeagent.spec.secrets import (
     parts,
     unseal,
 )
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.worker_requests import EngineRequest, request_id
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.classic.engine_port import Identity, SignedCertificate
@@ -118,7 +118,7 @@ class SigningState:
         return engine_token(self.engine_secret, self.node)
 
 
-def observe(spec: Spec, host: Host) -> SigningState | None:
+def observe(spec: NodeSpec, host: Host) -> SigningState | None:
     """Read Consul's entries, and what this role needs beside them; None in a native Swarm."""
     chosen = mode.decide(spec, host)
     if not chosen.is_classic:
@@ -151,7 +151,7 @@ def observe(spec: Spec, host: Host) -> SigningState | None:
 
 
 def _observe_as_worker(
-    spec: Spec, host: Host, identity: Identity, token: Secret, entries: Entries
+    spec: NodeSpec, host: Host, identity: Identity, token: Secret, entries: Entries
 ) -> WorkerPart:
     """Read this worker's request from its disk and from Consul, with the answer that it has."""
     request_and_key = host.files.read(paths.ENGINE_REQUEST) or ""
@@ -174,7 +174,7 @@ def _observe_as_worker(
 
 
 def _observe_as_server(
-    spec: Spec,
+    spec: NodeSpec,
     host: Host,
     server_secrets: ServerSecrets,
     tokens: Tokens,
@@ -224,7 +224,7 @@ def _examined(
     )
 
 
-def diff(spec: Spec, state: SigningState | None) -> Plan:
+def diff(spec: NodeSpec, state: SigningState | None) -> Plan:
     """Have this Engine's token and certificate; on a server, answer the workers' requests too."""
     if state is None:
         return done("native Swarm: nothing to sign")
@@ -242,7 +242,7 @@ def _mark_ready(state: SigningState) -> list[Change]:
     return [WriteFile(paths.STORE_READY, "", 0o600)]
 
 
-def _get_signed(spec: Spec, state: SigningState, worker: WorkerPart) -> Plan:
+def _get_signed(spec: NodeSpec, state: SigningState, worker: WorkerPart) -> Plan:
     """Get a worker's certificate signed, and another one when that is no longer right.
 
     Each request is for a new key, so a certificate that has to be replaced begins with MakeKey.
@@ -277,7 +277,7 @@ def _keep_answer(state: SigningState, worker: WorkerPart, request: EngineRequest
     return done(f"a server has signed for {state.node} at {state.identity.addresses[0]}")
 
 
-def _ask_servers(spec: Spec, state: SigningState, worker: WorkerPart) -> Plan:
+def _ask_servers(spec: NodeSpec, state: SigningState, worker: WorkerPart) -> Plan:
     """Put the request into Consul, again where the address or the secrets are others now."""
     address = state.identity.addresses[0]
     serial = state.loaded.secrets.serial
@@ -309,7 +309,7 @@ def _ask_servers(spec: Spec, state: SigningState, worker: WorkerPart) -> Plan:
     return wait("a server to sign the certificate of the Engine's port")
 
 
-def _serve(spec: Spec, state: SigningState, server: ServerPart) -> Plan:
+def _serve(spec: NodeSpec, state: SigningState, server: ServerPart) -> Plan:
     """Keep Engines' policies and tokens in Consul as they should be, and answer requests."""
     own_id = request_id(state.token)
     own_token = acl.engine_token(spec, state.node, own_id, state.token)
@@ -327,7 +327,7 @@ def _serve(spec: Spec, state: SigningState, server: ServerPart) -> Plan:
     return done(f"Engines with a token in Consul: {len(engine_tokens)}")
 
 
-def _policy_changes(spec: Spec, state: SigningState, server: ServerPart) -> Iterator[Change]:
+def _policy_changes(spec: NodeSpec, state: SigningState, server: ServerPart) -> Iterator[Change]:
     """Set what this server's Engine and those that have a token may do, where that has changed.
 
     It changes with a node's role, and with a version of this program that has other rules.
@@ -342,7 +342,7 @@ def _policy_changes(spec: Spec, state: SigningState, server: ServerPart) -> Iter
             yield PutPolicy(policy)
 
 
-def _answers(spec: Spec, state: SigningState, server: ServerPart) -> Iterator[Change]:
+def _answers(spec: NodeSpec, state: SigningState, server: ServerPart) -> Iterator[Change]:
     """Answer each open request: with a token and a certificate, or with why there is none.
 
     The token comes first: a worker that has its certificate takes its token for known to Consul.
@@ -377,7 +377,7 @@ def _answers(spec: Spec, state: SigningState, server: ServerPart) -> Iterator[Ch
 
 
 def _refusal(
-    spec: Spec, state: SigningState, server: ServerPart, request: ReceivedRequest
+    spec: NodeSpec, state: SigningState, server: ServerPart, request: ReceivedRequest
 ) -> str | None:
     """Why a request is refused; "" when it is not; None when that cannot be said yet.
 
@@ -420,7 +420,7 @@ def _holders(address: str, members: Iterable[Member]) -> set[str]:
 
 
 def _stale_tokens(
-    spec: Spec, state: SigningState, server: ServerPart, own_token: Token
+    spec: NodeSpec, state: SigningState, server: ServerPart, own_token: Token
 ) -> Iterator[Token]:
     """Engines' tokens that were replaced, or whose node was forgotten.
 

@@ -21,9 +21,9 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
+    DaemonReload,
     DisableUnit,
     EnableUnit,
-    ReloadUnits,
     RemoveFile,
     RestartUnit,
     WriteFile,
@@ -48,7 +48,7 @@ from nodeagent.spec.secrets import (
     own_token,
     parts,
 )
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.secret_files import LoadedSecrets, read, reason_to_renew
 from nodeagent.steps.engine.engine_state import Pending, awaits_restart
 from nodeagent.steps.swarm import mode
@@ -151,14 +151,14 @@ class PortState:
     classic: ClassicState | None = None  # None in a native Swarm
 
 
-def observe(spec: Spec, host: Host) -> PortState:
+def observe(spec: NodeSpec, host: Host) -> PortState:
     """Read the port's files and units, and in a classic Swarm this node's secrets."""
     state = PortState(
         files={path: host.files.read(path) for path in _FILES},
         engine=host.systemd.unit(paths.ENGINE_UNIT),
         socket=host.systemd.unit(paths.ENGINE_PORT_UNIT),
         pending=host.files.read(paths.PORT_PENDING),
-        restart=Pending.parse(host.files.read(paths.RESTART_PENDING)),
+        restart=Pending.parse(host.files.read(paths.ENGINE_RESTART_PENDING)),
         now_s=host.clock.monotonic(),
         daemon_json=host.files.read(paths.DAEMON_JSON),
     )
@@ -167,7 +167,7 @@ def observe(spec: Spec, host: Host) -> PortState:
     return replace(state, classic=_observe_classic(spec, host, state.files))
 
 
-def _observe_classic(spec: Spec, host: Host, files: Mapping[Path, str | None]) -> ClassicState:
+def _observe_classic(spec: NodeSpec, host: Host, files: Mapping[Path, str | None]) -> ClassicState:
     """Judge the certificates by the CAs that this role trusts.
 
     A server knows the CAs itself. A worker gets them with each certificate that is signed for it.
@@ -195,7 +195,7 @@ def _observe_classic(spec: Spec, host: Host, files: Mapping[Path, str | None]) -
     )
 
 
-def node_identity(spec: Spec, host: Host, loaded: LoadedSecrets) -> Identity:
+def node_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> Identity:
     """Return what the certificate of this node's port has to say by these secrets."""
     addresses = [address_of(spec, host)]
     if spec.is_server:  # a worker's names no address at which a server answers, too
@@ -287,7 +287,7 @@ def token(host: Host) -> Secret | None:
     return None
 
 
-def is_up_to_date(spec: Spec, host: Host, loaded: LoadedSecrets) -> bool:
+def is_up_to_date(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> bool:
     """Whether the Engine's port works with the CAs of these secrets and no others, if it has one.
 
     Others of the cluster may count on it only then: while the CA is rotated, an Engine that knows
@@ -301,11 +301,11 @@ def is_up_to_date(spec: Spec, host: Host, loaded: LoadedSecrets) -> bool:
     signed = read_signed(host, pem, authorities)
     if not has_all_authorities(signed, identity) or reason_for_new(signed, identity):
         return False
-    restart = Pending.parse(host.files.read(paths.RESTART_PENDING))
+    restart = Pending.parse(host.files.read(paths.ENGINE_RESTART_PENDING))
     return not awaits_restart(restart) and not host.files.exists(paths.PORT_PENDING)
 
 
-def diff(spec: Spec, state: PortState) -> Plan:
+def diff(spec: NodeSpec, state: PortState) -> Plan:
     """Open the port in a classic Swarm, and close it in any other.
 
     The files come first, then systemd reads them, then a restart of the Engine is marked as due,
@@ -334,6 +334,7 @@ def diff(spec: Spec, state: PortState) -> Plan:
             f"the Engine runs without its port: {paths.ENGINE_PORT_UNIT} is {state.socket.active}",
             fix=f"ss -ltnp 'sport = :{paths.ENGINE_PORT}'; once that is free: systemctl restart "
             "docker.service",
+            code="engine-port-closed",
         )
     return done(f"the Engine's port is {state.classic.address}:{paths.ENGINE_PORT}")
 
@@ -353,6 +354,7 @@ def _fault_of_unit(state: PortState) -> Plan | None:
             "docker.service does not take its sockets from systemd (there is no -H fd://), so the "
             "Engine gets no port for a classic Swarm",
             fix="systemctl edit --full docker.service, and give dockerd -H fd:// in ExecStart",
+            code="no-socket-activation",
         )
     return None
 
@@ -449,7 +451,7 @@ def _mark_pending() -> tuple[Change, Change]:
     restart = Pending("restart", 0)
     return (
         WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600),
-        WriteFile(paths.RESTART_PENDING, restart.dump(), 0o600),
+        WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
     )
 
 
@@ -458,10 +460,10 @@ def _take_over(state: PortState) -> Plan | None:
     if state.pending is None:
         return None
     if state.pending != _UNITS_LOADED:
-        return change(ReloadUnits(), WriteFile(paths.PORT_PENDING, _UNITS_LOADED, 0o600))
+        return change(DaemonReload(), WriteFile(paths.PORT_PENDING, _UNITS_LOADED, 0o600))
     restart = Pending("restart", state.now_s)
     return change(
-        WriteFile(paths.RESTART_PENDING, restart.dump(), 0o600),
+        WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
         RemoveFile(paths.PORT_PENDING),
     )
 
@@ -502,13 +504,13 @@ def _remove_files(state: PortState) -> Plan | None:
     return change(*removals)
 
 
-def undo(_spec: Spec, state: PortState) -> Plan:
+def undo(_spec: NodeSpec, state: PortState) -> Plan:
     """Take the port away, and restart the Engine at once: the step `restart` runs no more."""
     changes = _remove_units(state)
     if changes:
         return change(WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600), *changes)
     if state.pending is not None:
-        changes = [ReloadUnits()]
+        changes = [DaemonReload()]
         if state.engine.is_active:
             changes.append(RestartUnit(paths.ENGINE_UNIT, "its port was closed"))
         return change(*changes, RemoveFile(paths.PORT_PENDING))

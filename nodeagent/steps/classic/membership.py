@@ -37,7 +37,7 @@ from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.engine.engine_state import Pending, awaits_restart
@@ -106,7 +106,7 @@ class MembershipState:
         return f"{self.address}:{paths.CLASSIC_MANAGER_PORT}"
 
 
-def look_for_image(spec: Spec, host: Host) -> MembershipState:
+def look_for_image(spec: NodeSpec, host: Host) -> MembershipState:
     """Observe what `containers_run` needs of a machine that is in no cluster yet."""
     unit = host.systemd.unit(paths.SYSTEM_ENGINE_UNIT)
     answers = unit.is_active and host.system_engine.info() is not None
@@ -121,7 +121,7 @@ def look_for_image(spec: Spec, host: Host) -> MembershipState:
     )
 
 
-def observe(spec: Spec, host: Host) -> MembershipState:
+def observe(spec: NodeSpec, host: Host) -> MembershipState:
     state = look_for_image(spec, host)
     state = replace(
         state,
@@ -159,17 +159,17 @@ def _with_managers_view(host: Host, state: MembershipState) -> MembershipState:
         leader=leader,
         manager=manager,
         is_unclear=is_unclear,
-        doubt=host.files.read(paths.MANAGER_DOUBT),
+        doubt=host.files.read(paths.MANAGER_MISMATCH),
         now_s=host.clock.monotonic(),
     )
 
 
 def _with_engines_run(host: Host, state: MembershipState) -> MembershipState:
     """Add whether the Engine is to be restarted, and what did not start with it."""
-    pending_text = host.files.read(paths.RESTART_PENDING)
+    pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
     pending = Pending.parse(pending_text)
     run = host.systemd.unit(paths.ENGINE_UNIT).invocation
-    run_looked_at = host.files.read(paths.STRANDED_SEEN)
+    run_looked_at = host.files.read(paths.STOPPED_CONTAINERS_CHECKED)
     return replace(
         state,
         restart_is_due=awaits_restart(pending),
@@ -198,7 +198,7 @@ def containers(host: Host) -> dict[str, ContainerState]:
     return present
 
 
-def diff(spec: Spec, state: MembershipState) -> Plan:
+def diff(spec: NodeSpec, state: MembershipState) -> Plan:
     """Have this node's containers run, and the managers and Consul know its Engine."""
     if state.engine is None:
         return wait("docker.service to answer on its socket")
@@ -218,7 +218,7 @@ def diff(spec: Spec, state: MembershipState) -> Plan:
         if contradiction is not None:
             return _outlast(state, contradiction)
     if state.doubt is not None:  # or the next one would seem to have lasted since then
-        return change(RemoveFile(paths.MANAGER_DOUBT))
+        return change(RemoveFile(paths.MANAGER_MISMATCH))
     return plan or _is_registered(spec, state)
 
 
@@ -226,7 +226,7 @@ def diff(spec: Spec, state: MembershipState) -> Plan:
 
 
 def container_definitions(
-    spec: Spec, address: str, tls: str, token: Secret
+    spec: NodeSpec, address: str, tls: str, token: Secret
 ) -> tuple[Container, ...]:
     """Return how this node's containers are to be made; both share the host's network."""
     join = Container(
@@ -280,7 +280,7 @@ def _config_digest(tls: str, token: Secret) -> str:
 
 
 def containers_run(
-    spec: Spec, state: MembershipState, definitions: Iterable[Container]
+    spec: NodeSpec, state: MembershipState, definitions: Iterable[Container]
 ) -> Plan | None:
     """Return what is left to do until just these containers run; None when they do."""
     unit = state.system_engine
@@ -303,7 +303,10 @@ def containers_run(
         if start is not None:
             changes.append(start)
     changes += [RemoveContainer(name) for name in surplus]
-    return change(*changes) if changes else None
+    is_starting = any(isinstance(each, (RunContainer, StartContainer)) for each in changes)
+    return (
+        change(*changes, code="container-not-running" if is_starting else "") if changes else None
+    )
 
 
 def _start(container: Container, present: ContainerState | None) -> Change | Plan | None:
@@ -322,6 +325,7 @@ def _start(container: Container, present: ContainerState | None) -> Change | Pla
     return block(
         f"container {container.name} does not start: {last_line}",
         fix=f"{consul_config.SYSTEM_DOCKER} logs {container.name}",
+        code="container-not-running",
     )
 
 
@@ -373,7 +377,7 @@ def _restart_manager(description: str, lasts_s: float) -> Contradiction:
 def _outlast(state: MembershipState, contradiction: Contradiction) -> Plan:
     """Act once the same contradiction has lasted; until then remember since when it does."""
     return outlast(
-        paths.MANAGER_DOUBT,
+        paths.MANAGER_MISMATCH,
         state.doubt,
         state.now_s,
         contradiction.description,
@@ -386,7 +390,7 @@ def _outlast(state: MembershipState, contradiction: Contradiction) -> Plan:
 # -- what the managers and Consul know of this Engine
 
 
-def _is_registered(spec: Spec, state: MembershipState) -> Plan:
+def _is_registered(spec: NodeSpec, state: MembershipState) -> Plan:
     """The containers run: wait until the managers know this Engine, and reach it."""
     if spec.is_server and state.manager is None:
         return wait(f"the Swarm manager to answer at {state.manager_at}")
@@ -408,10 +412,10 @@ def _look_at_run(state: MembershipState) -> Plan:
     get network sandbox") and then starts nothing on it; its next start does. Once a boot is enough:
     STRANDED_SEEN does not outlast one.
     """
-    note_run = WriteFile(paths.STRANDED_SEEN, state.run, 0o600)
+    note_run = WriteFile(paths.STOPPED_CONTAINERS_CHECKED, state.run, 0o600)
     if state.stranded and state.run_looked_at is None:
         pending = Pending("restart", 0)
-        restart = WriteFile(paths.RESTART_PENDING, pending.dump(), 0o600)
+        restart = WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
         return change(restart, note_run)
     others = sorted(state.registered - {state.engine_at})[:INTRODUCTIONS]
     if not others:

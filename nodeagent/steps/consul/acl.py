@@ -48,7 +48,7 @@ from nodeagent.machine.model import (
 from nodeagent.machine.protocols import Host, Pki
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets, WorkerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
 from nodeagent.steps.classic import engine_port, membership
 from nodeagent.steps.consul import token_requests
@@ -72,7 +72,7 @@ _NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # of accessors; 
 Tokens = Mapping[str, Token]  # Consul's, by accessor
 
 
-def policies(spec: Spec) -> tuple[Policy, ...]:
+def policies(spec: NodeSpec) -> tuple[Policy, ...]:
     """Return what everybody may read, which DNS needs, what a new worker may do, and any worker."""
     enrol = ("key_prefix", f"{spec.key_prefix}enrol/", "write")
     return (
@@ -82,7 +82,7 @@ def policies(spec: Spec) -> tuple[Policy, ...]:
     )
 
 
-def containers_policy(spec: Spec) -> Policy:
+def containers_policy(spec: NodeSpec) -> Policy:
     """Return what a worker may do for its containers: register services of any name but our own.
 
     It is apart from the policy of the node, to which servers of older releases give their own rules
@@ -111,7 +111,7 @@ def node_policy(spec: Spec, node: str) -> Policy:
     return Policy(f"{OURS}-{spec.cluster}-node-{node}", rules)
 
 
-def policies_of_nodes(spec: Spec, names: Iterable[str]) -> tuple[Policy, ...]:
+def policies_of_nodes(spec: NodeSpec, names: Iterable[str]) -> tuple[Policy, ...]:
     """Return the policies of workers among these names, with the rules of this version.
 
     What an older version has put into Consul is brought up to date by them.
@@ -140,13 +140,13 @@ def engine_policy(spec: Spec, node: str, *, is_server: bool) -> Policy:
     return Policy(f"{OURS}-{spec.cluster}-engine-{node}", rules)
 
 
-def engine_token(spec: Spec, node: str, id_: str, secret: Secret | None = None) -> Token:
+def engine_token(spec: NodeSpec, node: str, id_: str, secret: Secret | None = None) -> Token:
     """Return the token of a node's Engine; `id_` is a digest of its secret."""
     policy = engine_policy(spec, node, is_server=False)
     return _token(spec, f"{ENGINE} {node} {id_}", policy.name, secret)
 
 
-def _token(spec: Spec, description: str, policy: str, secret: Secret | None) -> Token:
+def _token(spec: NodeSpec, description: str, policy: str, secret: Secret | None) -> Token:
     """Without a secret it serves to look for the token in Consul, which never tells secrets."""
     return Token(
         accessor=accessor(spec, description),
@@ -176,7 +176,7 @@ def engine_holder(token: Token) -> str:
     return node if is_engines else ""
 
 
-def shared_tokens(spec: Spec, server_secrets: ServerSecrets, pki: Pki) -> tuple[Token, ...]:
+def shared_tokens(spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki) -> tuple[Token, ...]:
     """Return the tokens that derive from the secrets and that servers have to put into Consul.
 
     Consul itself makes the servers' token that is in use, from `acl.tokens.master`. The next one is
@@ -195,7 +195,7 @@ def shared_tokens(spec: Spec, server_secrets: ServerSecrets, pki: Pki) -> tuple[
     return tuple(tokens)
 
 
-def accessor(spec: Spec, description: str) -> str:
+def accessor(spec: NodeSpec, description: str) -> str:
     """Return the accessor of a token: the same on every server, so that it is made only once."""
     return str(uuid.uuid5(_NAMESPACE, f"{spec.cluster} {description}"))
 
@@ -254,7 +254,9 @@ def _delete_tokens(tokens: Iterable[Token]) -> list[Change]:
     return [DeleteToken(token.accessor, token.description) for token in tokens]
 
 
-def stale(spec: Spec, server_secrets: ServerSecrets, pki: Pki, tokens: Tokens) -> Iterator[Token]:
+def stale(
+    spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki, tokens: Tokens
+) -> Iterator[Token]:
     """Yield the tokens of generations that are no longer accepted: shared ones and workers'."""
     seeds = server_secrets.seeds("tokens")
     generations = {secrets.generation(pki, seed) for seed in seeds}
@@ -300,7 +302,7 @@ class AccessState:
     requests: token_requests.OpenRequests = token_requests.OpenRequests()
 
 
-def observe(spec: Spec, host: Host) -> AccessState:
+def observe(spec: NodeSpec, host: Host) -> AccessState:
     """Read this node's secrets and the cluster's record; on a server, also who asks for a token."""
     node = host.network.hostname()
     if not spec.is_secured:
@@ -330,7 +332,7 @@ def observe(spec: Spec, host: Host) -> AccessState:
         try:
             published = secrets.parse(text, f"Consul's {key}", spec.role, host.pki)
         except SpecError as error:
-            return replace(state, problem=error.sentence)
+            return replace(state, problem=error.message)
         if published.serial > loaded.secrets.serial:
             return replace(state, newer=secrets.dump(published))
 
@@ -341,7 +343,7 @@ def observe(spec: Spec, host: Host) -> AccessState:
     return replace(state, members=members, tokens=tokens, requests=requests)
 
 
-def _published_key(spec: Spec) -> str:
+def _published_key(spec: NodeSpec) -> str:
     """Where rotated secrets stand for this node's role."""
     keys = Keys(spec.key_prefix)
     return keys.state if spec.is_server else keys.for_workers
@@ -369,7 +371,7 @@ def serial_and_token(text: str | None) -> tuple[int, Secret] | None:
         return None
 
 
-def diff(spec: Spec, state: AccessState) -> Plan:
+def diff(spec: NodeSpec, state: AccessState) -> Plan:
     """Get this node the cluster's current secrets and its own token; servers admit the others."""
     if state.loaded is None:
         return done("security is off: whoever reaches Consul may do everything there")
@@ -462,7 +464,7 @@ def _tell_serial(state: AccessState, keys: Keys, serial: int) -> Iterator[Change
 
 
 def _serve(
-    spec: Spec, state: AccessState, keys: Keys, server_secrets: ServerSecrets
+    spec: NodeSpec, state: AccessState, keys: Keys, server_secrets: ServerSecrets
 ) -> Iterator[Change]:
     """Do a server's part for the others: keep its name, answer requests, publish new secrets."""
     own_key = keys.server(state.node)
@@ -478,7 +480,7 @@ def _serve(
         yield PublishWorkerSecrets(keys.for_workers, server_secrets, spec, entry.index)
 
 
-def _answers(spec: Spec, state: AccessState, keys: Keys) -> Iterator[Change]:
+def _answers(spec: NodeSpec, state: AccessState, keys: Keys) -> Iterator[Change]:
     """Answer each request: with a token and its policy, or with why there is none."""
     holders = {holder(token) for token in state.tokens.values()}
     for request in state.requests.to_answer:
@@ -512,12 +514,12 @@ def _answers(spec: Spec, state: AccessState, keys: Keys) -> Iterator[Change]:
         yield UpdateRecord(request.key, answered.dump(), request.index, reason)
 
 
-def _containers_policies(spec: Spec) -> tuple[str, ...]:
+def _containers_policies(spec: NodeSpec) -> tuple[str, ...]:
     """Return the names of the policies that workers need for their containers."""
     return () if spec.services == "off" else (containers_policy(spec).name,)
 
 
-def _rights_for_containers(spec: Spec, tokens: Tokens) -> Iterator[Change]:
+def _rights_for_containers(spec: NodeSpec, tokens: Tokens) -> Iterator[Change]:
     """Give workers the policy for their containers, which a token from an older server lacks."""
     for token in tokens.values():
         missing = set(_containers_policies(spec)).difference(token.policies)

@@ -20,7 +20,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Container
-from nodeagent.spec.spec import Spec, server_names
+from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.spec.value_types import AUTO_JOIN
 from nodeagent.steps.consul import consul_versions
 from nodeagent.steps.consul.consul_state import ConsulState
@@ -42,7 +42,7 @@ _ALLOWS_COLONS = "disable_http_unprintable_char_filter"
 _FOR_THE_BEGINNING = ("bootstrap_expect", "autopilot")
 
 
-def render(spec: Spec, address: str, hostname: str, *, answers_names: bool = False) -> str:
+def render(spec: NodeSpec, address: str, hostname: str, *, answers_names: bool = False) -> str:
     """Return Consul's configuration, with keys that 1.8 and current versions both accept.
 
     A server never lists itself in `retry_join`: a join to itself would count as success, and the
@@ -86,7 +86,7 @@ def render(spec: Spec, address: str, hostname: str, *, answers_names: bool = Fal
     return as_json(config)
 
 
-def _ports(spec: Spec) -> dict[str, int]:
+def _ports(spec: NodeSpec) -> dict[str, int]:
     ports = {"serf_wan": -1}  # one datacenter; a port that nobody needs
     if not paths.CONSUL_OFFSET:
         return ports
@@ -121,7 +121,7 @@ def _security(directory: str) -> dict[str, Any]:
     }
 
 
-def render_for(spec: Spec, state: ConsulState) -> str:
+def render_for(spec: NodeSpec, state: ConsulState) -> str:
     """Return the configuration for this node.
 
     That is the one which is there, where the difference is no reason to restart a running Consul.
@@ -138,7 +138,7 @@ def render_for(spec: Spec, state: ConsulState) -> str:
     return older if _runs_with(spec, state, older) else current
 
 
-def _runs_with(spec: Spec, state: ConsulState, config: str) -> bool:
+def _runs_with(spec: NodeSpec, state: ConsulState, config: str) -> bool:
     """Whether a Consul runs here that an older release has started with this configuration."""
     if spec.consul.runtime == "binary":
         return state.unit.is_active
@@ -148,7 +148,7 @@ def _runs_with(spec: Spec, state: ConsulState, config: str) -> bool:
     return state.container.definition == older.definition
 
 
-def _render_beside(spec: Spec, state: ConsulState) -> str:
+def _render_beside(spec: NodeSpec, state: ConsulState) -> str:
     """Return the configuration, with what a cluster that has begun began with.
 
     Another number of servers in the spec would otherwise restart every server's Consul, for keys
@@ -201,7 +201,7 @@ def recursors(state: ConsulState, version: str) -> str | None:
 
 
 def container(
-    spec: Spec, config: str, *, answers_names: bool = False, has_tmp: bool = True
+    spec: NodeSpec, config: str, *, answers_names: bool = False, has_tmp: bool = True
 ) -> Container:
     """Return how Consul's container is made.
 
@@ -226,18 +226,18 @@ def container(
     )
 
 
-def config_directory(spec: Spec) -> str:
+def config_directory(spec: NodeSpec) -> str:
     """Return where Consul finds its configuration, as it sees it."""
     in_container = spec.consul.runtime == "container"
     return CONTAINER_CONFIG if in_container else str(paths.CONSUL_CONFIG.parent)
 
 
-def archive_path(spec: Spec) -> Path:
+def archive_path(spec: NodeSpec) -> Path:
     """Return where the archive with Consul's image or program lies, once its digest is checked."""
     return paths.IMAGES / (spec.consul.sha256 or "none")
 
 
-def asks_cloud(spec: Spec) -> bool:
+def asks_cloud(spec: NodeSpec) -> bool:
     """Whether Consul is to find servers in a cloud's list of machines."""
     return len(server_names(spec.join)) < len(spec.join)
 

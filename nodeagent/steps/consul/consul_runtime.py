@@ -10,13 +10,10 @@ When it starts it, `DROP_IN` has Consul end under systemd and begin there.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from nodeagent import paths
 from nodeagent.converge.changes import WriteFile
 from nodeagent.converge.consul_changes import needs_its_image
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import metadata
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.swarm import mode
 
@@ -31,19 +28,11 @@ ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
 """
 
 
-def settle(spec: Spec, host: Host) -> Spec:
-    """Return the spec with this machine's own values, and with what runs its Consul.
-
-    Raises HostError and SpecError as `metadata.settle` does.
-    """
-    return choose(metadata.settle(spec, host), host)
-
-
 def choose(spec: Spec, host: Host) -> Spec:
     """Return the spec with `unit` for Consul's runtime where systemd is to run an image's."""
     if spec.consul.runtime != "container" or _is_in_system_engine(spec, host):
         return spec
-    return replace(spec, consul=replace(spec.consul, runtime="unit"))
+    return spec.with_consul_under_systemd()
 
 
 def _is_in_system_engine(spec: Spec, host: Host) -> bool:

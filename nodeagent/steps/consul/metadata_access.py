@@ -15,7 +15,7 @@ import re
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, ReloadUnits, RemoveFile, WriteFile
+from nodeagent.converge.changes import Change, DaemonReload, RemoveFile, WriteFile
 from nodeagent.converge.plan import Plan, change
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
@@ -46,7 +46,7 @@ def observe(host: Host) -> MetadataState:
     return MetadataState(
         has_names=paths.METADATA_ADDRESS in servers_in(host.files.read(RESOLV_CONF)),
         drop_in=host.files.read(paths.CONSUL_DROP_IN),
-        is_unread=host.files.exists(paths.CONSUL_DROP_IN_UNREAD),
+        is_unread=host.files.exists(paths.CONSUL_DROP_IN_PENDING),
     )
 
 
@@ -54,9 +54,9 @@ def settle(spec: Spec, state: MetadataState) -> Plan | None:
     """Return what is to be done before systemd does as it should; None if it does."""
     write = due_write(spec, state)
     if write is not None:
-        return change(WriteFile(paths.CONSUL_DROP_IN_UNREAD, "", 0o600), write)
+        return change(WriteFile(paths.CONSUL_DROP_IN_PENDING, "", 0o600), write)
     if state.is_unread:
-        return change(ReloadUnits(), RemoveFile(paths.CONSUL_DROP_IN_UNREAD))
+        return change(DaemonReload(), RemoveFile(paths.CONSUL_DROP_IN_PENDING))
     return None
 
 

@@ -27,7 +27,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.acl import serial_and_token
 from nodeagent.steps.node.adoption import ADOPTED, Adoption
 from nodeagent.steps.records.drain_records import ABLE
@@ -55,7 +55,7 @@ class ServicesState:
     is_adopted: bool = False
 
 
-def observe(spec: Spec, host: Host) -> ServicesState:
+def observe(spec: NodeSpec, host: Host) -> ServicesState:
     address = address_of(spec, host)
     engine = host.engine.info()
     is_classic = mode.decide(spec, host, engine).is_classic
@@ -94,7 +94,7 @@ def access_digest(files: Files) -> str:
     return hashlib.sha256(token.encode()).hexdigest()[:8] if token else ""
 
 
-def diff(spec: Spec, state: ServicesState) -> Plan:
+def diff(spec: NodeSpec, state: ServicesState) -> Plan:
     """Register what is missing or has changed, and take out what this node no longer offers."""
     if state.engine is None:
         return wait("docker.service to answer on its socket")
@@ -120,7 +120,7 @@ def _as_adopted(service: Service) -> Service:
 
 
 def services_of(
-    spec: Spec,
+    spec: NodeSpec,
     address: str,
     engine: EngineInfo,
     classic_manager: ManagerInfo | None = None,

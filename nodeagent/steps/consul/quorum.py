@@ -30,12 +30,13 @@ from nodeagent.converge.cluster_changes import (
 )
 from nodeagent.converge.grace_period import noted_s, outlast
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import HostError
 from nodeagent.machine.model import ABSENT, Member, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
 from nodeagent.spec.secrets import ServerSecrets
-from nodeagent.spec.spec import Spec, server_names
+from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import acl, secret_files, voter_names, wait_for_restore
 from nodeagent.steps.consul.consul_config import CONTAINER, asks_cloud, is_name
 from nodeagent.steps.records import kv_keys
@@ -108,7 +109,7 @@ class QuorumState:
 # -- what is there
 
 
-def observe(spec: Spec, host: Host) -> QuorumState:
+def observe(spec: NodeSpec, host: Host) -> QuorumState:
     """Ask Consul for its members and its leader, then for what matters with or without one."""
     address = address_of(spec, host)
     members = host.consul.members()
@@ -133,7 +134,7 @@ def observe(spec: Spec, host: Host) -> QuorumState:
     return _observe_leaderless(spec, host, state)
 
 
-def _observe_led(spec: Spec, host: Host, state: QuorumState) -> QuorumState:
+def _observe_led(spec: NodeSpec, host: Host, state: QuorumState) -> QuorumState:
     """Add this node's token, the access rules, SRV records and a consistent read, in that order.
 
     The servers make the token that new workers show before they let everybody see the SRV records,
@@ -186,7 +187,7 @@ def _new_names(host: Host, state: QuorumState) -> str | None:
     return None if record == new_names else new_names
 
 
-def _observe_access(spec: Spec, host: Host) -> Access:
+def _observe_access(spec: NodeSpec, host: Host) -> Access:
     loaded, _ = secret_files.read(spec, host)
     own_secrets = loaded.secrets
     assert isinstance(own_secrets, ServerSecrets)
@@ -199,7 +200,7 @@ def _observe_access(spec: Spec, host: Host) -> Access:
     )
 
 
-def _observe_leaderless(spec: Spec, host: Host, state: QuorumState) -> QuorumState:
+def _observe_leaderless(spec: NodeSpec, host: Host, state: QuorumState) -> QuorumState:
     """Add where the servers should be, and what may keep this node from them."""
     state = _with_joins(spec, host, state)
     was_in_cluster = host.files.exists(paths.SWARM_MODE)
@@ -213,7 +214,7 @@ def _observe_leaderless(spec: Spec, host: Host, state: QuorumState) -> QuorumSta
     )
 
 
-def _with_joins(spec: Spec, host: Host, state: QuorumState) -> QuorumState:
+def _with_joins(spec: NodeSpec, host: Host, state: QuorumState) -> QuorumState:
     """Add the addresses of `join`, but for those that only a cloud knows."""
     addresses: list[str] = []
     unresolved: list[str] = []
@@ -232,7 +233,7 @@ def _with_joins(spec: Spec, host: Host, state: QuorumState) -> QuorumState:
     )
 
 
-def _key_trouble(spec: Spec, host: Host, state: QuorumState) -> str:
+def _key_trouble(spec: NodeSpec, host: Host, state: QuorumState) -> str:
     """Why this node and another cannot talk, where that is a matter of keys; else "".
 
     A node with another gossip key sees nobody. Among others, it may still have a certificate that
@@ -274,7 +275,7 @@ def _gossip_trouble(host: Host, state: QuorumState) -> str:
 # -- what is to be done
 
 
-def diff(spec: Spec, state: QuorumState) -> Plan:
+def diff(spec: NodeSpec, state: QuorumState) -> Plan:
     """Wait for a leader and a majority of servers in DNS; join servers that `join` names."""
     if state.trouble:
         return block(state.trouble, fix=_BRING_SECRETS)
@@ -296,7 +297,7 @@ def diff(spec: Spec, state: QuorumState) -> Plan:
     return _without_quorum(spec, state, server_count, missing)
 
 
-def _with_leader(spec: Spec, state: QuorumState) -> Plan:
+def _with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
     """Have Consul know this node's token and the cluster's rules, and DNS name the servers."""
     if state.lost_since is not None:
         return change(RemoveFile(paths.QUORUM_LOST))
@@ -325,7 +326,7 @@ def _with_leader(spec: Spec, state: QuorumState) -> Plan:
     return done(f"{named} of {spec.servers} servers, leader {leader}{_pretenders(state)}")
 
 
-def _wait_for_acls(spec: Spec, state: QuorumState) -> Plan:
+def _wait_for_acls(spec: NodeSpec, state: QuorumState) -> Plan:
     """Wait for Consul's ACL system, and restart a server on which it does not start."""
     words = "Consul to start its access rules"
     if not spec.is_server:  # a worker's Consul only passes on what a server answers
@@ -341,7 +342,7 @@ def _wait_for_acls(spec: Spec, state: QuorumState) -> Plan:
     )
 
 
-def _restart_consul(spec: Spec, reason: str) -> Change:
+def _restart_consul(spec: NodeSpec, reason: str) -> Change:
     if spec.consul.runtime == "container":
         return RestartContainer(CONTAINER, reason)
     return RestartUnit(paths.CONSUL_UNIT, reason)
@@ -356,23 +357,25 @@ def _count_servers_in_dns(state: QuorumState) -> int:
 
 
 def _without_quorum(
-    spec: Spec, state: QuorumState, server_count: int, missing: tuple[str, ...]
+    spec: NodeSpec, state: QuorumState, server_count: int, missing: tuple[str, ...]
 ) -> Plan:
     """Wait for more servers; `missing` are addresses where none answers."""
     details = f"; not seen: {', '.join(missing)}" if missing else ""
+    code: ReasonCode = ""
     if state.was_led and server_count < spec.majority:
         lost_since_s = noted_s(state.lost_since)
         if lost_since_s is None:
             return change(WriteFile(paths.QUORUM_LOST, f"{state.now_s:.3f}", 0o600))
         if state.now_s - lost_since_s >= LOST_FOR_GOOD_S:
             details += "; if servers are gone for good: nodeagent recover"
+            code = "quorum-lost-for-good"
     words = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
     if state.is_alone:
         return _ask_cloud_again(spec, state, words)
-    return wait(words)
+    return wait(words, code=code)
 
 
-def _ask_cloud_again(spec: Spec, state: QuorumState, words: str) -> Plan:
+def _ask_cloud_again(spec: NodeSpec, state: QuorumState, words: str) -> Plan:
     """Restart Consul once it has been alone for ALONE_S; see there."""
     return outlast(
         paths.CONSUL_ALONE,
@@ -396,7 +399,7 @@ def _pretenders(state: QuorumState) -> str:
     return f"; claiming to be servers, but without a vote: {', '.join(voteless)}"
 
 
-def _missing_rules(spec: Spec, state: Access) -> list[Change]:
+def _missing_rules(spec: NodeSpec, state: Access) -> list[Change]:
     """What is missing of the cluster's access rules. What everybody may see comes last."""
     changes: list[Change] = []
     cluster_policies = acl.policies(spec)
@@ -418,7 +421,7 @@ def _missing_rules(spec: Spec, state: Access) -> list[Change]:
     return changes
 
 
-def _unknown_token(spec: Spec, state: QuorumState) -> Plan:
+def _unknown_token(spec: NodeSpec, state: QuorumState) -> Plan:
     if state.is_own_token:  # its place was given up while it was away
         return change(RemoveFile(paths.NODE_TOKEN))
     if spec.is_server:
@@ -437,4 +440,4 @@ def _unknown_token(spec: Spec, state: QuorumState) -> Plan:
     )
 
 
-STEP = Step("quorum", requires=("consul",), observe=observe, diff=diff)
+STEP = Step("quorum", requires=("consul",), observe=observe, diff=diff, is_in_status_line=True)

@@ -29,7 +29,7 @@ from nodeagent.machine.model import Certificate
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import Keys, NodeTokens, Secrets, ServerSecrets, WorkerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul.consul_state import private_text
 
@@ -67,7 +67,7 @@ class SecretsState:
     is_in_touch: bool = False  # Consul with its cluster; asked where the keyring lacks our key
 
 
-def observe(spec: Spec, host: Host) -> SecretsState:
+def observe(spec: NodeSpec, host: Host) -> SecretsState:
     """Read the secrets and Consul's files.
 
     Consul itself is only asked where its gossip keys are not ours.
@@ -116,7 +116,7 @@ def _is_in_touch(host: Host) -> bool:
         return False
 
 
-def read(spec: Spec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
+def read(spec: NodeSpec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
     """Return this node's secrets and its own tokens, for the steps after this one.
 
     Raises HostError when they have gone or changed since this step was done: the next round begins
@@ -126,13 +126,13 @@ def read(spec: Spec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
         loaded = _load(spec, host)
         own_tokens = NodeTokens.parse(host.files.read(paths.NODE_TOKEN) or "")
     except SpecError as error:
-        raise HostError("read", paths.SECRETS, error.sentence) from error
+        raise HostError("read", paths.SECRETS, error.message) from error
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise HostError("read", paths.NODE_TOKEN, "it is damaged or gone") from error
     return loaded, own_tokens
 
 
-def _load(spec: Spec, host: Host) -> LoadedSecrets:
+def _load(spec: NodeSpec, host: Host) -> LoadedSecrets:
     """Raises SpecError when the secrets are missing, open to others, or wrong."""
     pki = host.pki
     node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, pki)
@@ -152,7 +152,7 @@ def _load(spec: Spec, host: Host) -> LoadedSecrets:
     )
 
 
-def diff(spec: Spec, state: SecretsState) -> Plan:
+def diff(spec: NodeSpec, state: SecretsState) -> Plan:
     """Give the node tokens of its own, then Consul's files, each where it is not as it should be.
 
     Blocks where secrets.json cannot be used, is out of date by this machine's clock, or belongs to
@@ -186,7 +186,7 @@ def diff(spec: Spec, state: SecretsState) -> Plan:
 
 
 def _update_files(
-    spec: Spec, state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
+    spec: NodeSpec, state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
 ) -> Plan:
     """Write those of Consul's files that are not as they should be."""
     if _has_outdated_client_certificate(state, loaded.secrets):
@@ -231,7 +231,7 @@ def _has_outdated_client_certificate(state: SecretsState, node_secrets: Secrets)
 
 
 def _certificate_changes(
-    spec: Spec, state: SecretsState, loaded: LoadedSecrets
+    spec: NodeSpec, state: SecretsState, loaded: LoadedSecrets
 ) -> list[WriteSecret | IssueCertificate]:
     """Bring Consul the CAs and this node's certificate, which a server issues itself."""
     changes: list[WriteSecret | IssueCertificate] = []
@@ -262,7 +262,7 @@ def _certificate_changes(
     return changes
 
 
-def certificate_names(spec: Spec, hostname: str) -> tuple[str, ...]:
+def certificate_names(spec: NodeSpec, hostname: str) -> tuple[str, ...]:
     """Return the DNS names in a server's certificate, the datacenter's common one first.
 
     Consul's clients look for that one (`verify_server_hostname`); no worker's certificate has it.
@@ -342,7 +342,7 @@ def _has_our_key(keyring: str, keys: Keys) -> bool:
     return any(key.reveal() in known_keys for key in keys.gossip)
 
 
-def _other_keyring(spec: Spec, state: SecretsState) -> Plan:
+def _other_keyring(spec: NodeSpec, state: SecretsState) -> Plan:
     """Block: Consul prefers its keyring to the key in its configuration, and one of them is wrong.
 
     Where Consul is in touch with the cluster the keyring is right, and without it this node would
@@ -355,6 +355,7 @@ def _other_keyring(spec: Spec, state: SecretsState) -> Plan:
             f"the gossip key of {paths.SECRETS} is not this cluster's: Consul reaches the cluster "
             f"with the one in {paths.CONSUL_KEYRING}",
             fix=bring,
+            code="other-gossip-key",
         )
     stop = f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}"
     if spec.consul.runtime == "container":
@@ -366,6 +367,7 @@ def _other_keyring(spec: Spec, state: SecretsState) -> Plan:
         f"{paths.SECRETS}, and uses them first",
         fix=f"{bring}; if this stays, the key was rotated while this node was away: {stop} && "
         f"{set_aside} && systemctl start {paths.AGENT_UNIT}",
+        code="other-gossip-key",
     )
 
 
@@ -378,6 +380,7 @@ def _out_of_date(subject: str, certificate: Certificate, now: float) -> Plan:
     return block(
         f"{subject} expired {days:.0f} days ago, by this machine's clock",
         fix="date; if it is right, bring the secrets of a server that is in the cluster",
+        code="certificate-invalid",
     )
 
 
@@ -390,6 +393,7 @@ def block_until_valid(subject: str, certificate: Certificate, now: float) -> Pla
     return block(
         f"{subject} is not valid yet, for another {hours:.1f} hours, by this machine's clock",
         fix="date; timedatectl set-ntp true",
+        code="certificate-invalid",
     )
 
 

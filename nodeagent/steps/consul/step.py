@@ -22,16 +22,16 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import (
     Change,
+    DaemonReload,
     DisableUnit,
     Fetch,
-    OrPull,
-    ReloadUnits,
     RemoveFile,
     RestartContainer,
     RestartUnit,
     RunContainer,
     StartContainer,
     UnpackProgram,
+    UseArchiveOrPull,
     WriteFile,
 )
 from nodeagent.converge.cluster_changes import ReloadConsul
@@ -50,7 +50,7 @@ from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.versions import numbers
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec, server_names
+from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config, consul_runtime, consul_versions, metadata_access
 from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER, archive_path
 from nodeagent.steps.consul.consul_state import LEAST_FREE_BYTES, ConsulState, private_text
@@ -69,7 +69,7 @@ OTHER_KEYS_S = 20.0
 # all were off (https://github.com/hashicorp/consul/issues/20110); nor where a power cut has left it
 # empty. Who was replaced meanwhile has no vote any more anyway.
 LAST_SEEN = paths.CONSUL_DATA / "server_metadata.json"
-MOST_OFF_S = 6 * 86400  # a day less than the limit, server_rejoin_age_max
+MAX_OFF_S = 6 * 86400  # a day less than the limit, server_rejoin_age_max
 
 _WAS_OFF = "it was off for too long, and would wait before it exits"
 # Made before the change that Consul is to read, so that a kill after it leaves the reload due.
@@ -79,7 +79,7 @@ _NOTE_RELOAD = WriteFile(paths.CONSUL_RELOAD_PENDING, "", 0o600)
 # -- what is there
 
 
-def observe(spec: Spec, host: Host) -> ConsulState:
+def observe(spec: NodeSpec, host: Host) -> ConsulState:
     """Read Consul's files, and ask it and what runs it; another Consul may be there instead.
 
     Raises HostError where the new configuration could not be shown to the running Consul.
@@ -92,7 +92,7 @@ def observe(spec: Spec, host: Host) -> ConsulState:
     return _with_verdict(spec, state, host)
 
 
-def _from_machine(spec: Spec, host: Host) -> ConsulState:
+def _from_machine(spec: NodeSpec, host: Host) -> ConsulState:
     """Read what there is whichever way Consul runs; `_with_runtime` adds the rest."""
     in_container = spec.consul.runtime == "container"
     unit_name = paths.SYSTEM_ENGINE_UNIT if in_container else paths.CONSUL_UNIT
@@ -141,10 +141,10 @@ def _is_long_off(host: Host) -> bool:
         last_seen = float(json_text.parse(note)["last_seen_unix"])
     except (ValueError, TypeError, KeyError):
         return True  # Consul cannot read that either
-    return host.clock.now() - last_seen > MOST_OFF_S
+    return host.clock.now() - last_seen > MAX_OFF_S
 
 
-def _with_runtime(spec: Spec, state: ConsulState, host: Host) -> ConsulState:
+def _with_runtime(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
     """Add the installed program, or what the System Engine has of Consul."""
     if spec.consul.runtime != "binary":
         is_recorded = recorded_archive(host)[0] == spec.consul.image
@@ -180,7 +180,7 @@ def _with_runtime(spec: Spec, state: ConsulState, host: Host) -> ConsulState:
         return dataclasses.replace(state, hung=SYSTEM_ENGINE)
 
 
-def _archive(spec: Spec, host: Host) -> Path | None:
+def _archive(spec: NodeSpec, host: Host) -> Path | None:
     """Return the file with the spec's image, which the spec names or this node has pulled."""
     named = archive_path(spec)
     if host.files.exists(named):
@@ -190,7 +190,7 @@ def _archive(spec: Spec, host: Host) -> Path | None:
     return pulled if image == spec.consul.image and host.files.exists(pulled) else None
 
 
-def _with_verdict(spec: Spec, state: ConsulState, host: Host) -> ConsulState:
+def _with_verdict(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
     """Add what a running Consul says of a new configuration, which might end it.
 
     It is asked once the candidate has been written; see _ask_first.
@@ -219,7 +219,7 @@ def _with_verdict(spec: Spec, state: ConsulState, host: Host) -> ConsulState:
 # -- what is to be done
 
 
-def diff(spec: Spec, state: ConsulState) -> Plan:
+def diff(spec: NodeSpec, state: ConsulState) -> Plan:
     """Have Consul run, alone on this machine, with the configuration of the spec."""
     if state.hung:
         return _outlast_hang(spec, state)
@@ -238,7 +238,7 @@ def diff(spec: Spec, state: ConsulState) -> Plan:
     return _run_program(spec, state, config)
 
 
-def _outlast_hang(spec: Spec, state: ConsulState) -> Plan:
+def _outlast_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Start anew what hangs or has other keys, if it is ours and this has lasted."""
     minutes = f"{HUNG_S / 60:.0f} minutes"
     reason = f"no answer for {minutes}"
@@ -270,7 +270,7 @@ def _outlast_hang(spec: Spec, state: ConsulState) -> Plan:
     )
 
 
-def _forget_absence(spec: Spec, state: ConsulState) -> Plan:
+def _forget_absence(spec: NodeSpec, state: ConsulState) -> Plan:
     """Remove the note for which Consul does not start.
 
     It reads that before it waits a minute and ends, so one that has begun begins again.
@@ -284,7 +284,7 @@ def _forget_absence(spec: Spec, state: ConsulState) -> Plan:
     return change(*changes)
 
 
-def _run_container(spec: Spec, state: ConsulState, config: str) -> Plan:
+def _run_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     """Have the container run, made for this configuration."""
     if state.is_in_the_way:  # started by a round that had begun before the System Engine
         return change(DisableUnit(paths.CONSUL_UNIT))
@@ -306,7 +306,7 @@ def _run_container(spec: Spec, state: ConsulState, config: str) -> Plan:
     return plan
 
 
-def _make_container(spec: Spec, state: ConsulState, config: str) -> Plan | None:
+def _make_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan | None:
     """Write the configuration and make the container anew, where one of them differs."""
     container = consul_config.container(spec, config, answers_names=state.answers_names)
     # One that an older release has made has no /tmp, and is not restarted for that.
@@ -329,7 +329,7 @@ def _make_container(spec: Spec, state: ConsulState, config: str) -> Plan | None:
 
 
 def _start_container(
-    spec: Spec, state: ConsulState, container: ContainerState, config: str
+    spec: NodeSpec, state: ConsulState, container: ContainerState, config: str
 ) -> Plan | None:
     """Return what has to come before the container runs; None when it does."""
     if state.agent is None and container.restarts >= CRASH_LOOP:
@@ -357,7 +357,7 @@ def _crash_loop(state: ConsulState, container: ContainerState) -> Plan:
     )
 
 
-def _run_program(spec: Spec, state: ConsulState, config: str) -> Plan:
+def _run_program(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     """Have Consul run under systemd, with this configuration."""
     if state.agent and not state.unit.is_active:
         return _another_consul(spec, state, state.agent)
@@ -382,7 +382,7 @@ def _run_program(spec: Spec, state: ConsulState, config: str) -> Plan:
     return start or _way_back(spec, state) or _answers(spec, state)
 
 
-def _way_back(spec: Spec, state: ConsulState) -> Plan | None:
+def _way_back(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Have Consul make way for the System Engine, where an older release starts that again.
 
     systemd reads all its units for that, which takes half a second: Consul starts meanwhile.
@@ -393,7 +393,7 @@ def _way_back(spec: Spec, state: ConsulState) -> Plan | None:
     write: Change = RemoveFile(paths.SYSTEM_ENGINE_DROP_IN)
     if drop_in is not None:
         write = WriteFile(paths.SYSTEM_ENGINE_DROP_IN, drop_in, 0o644)
-    return change(write, ReloadUnits())
+    return change(write, DaemonReload())
 
 
 def _ask_first(state: ConsulState, config: str) -> Plan | None:
@@ -424,7 +424,7 @@ def _note_restart(state: ConsulState) -> list[Change]:
 # -- the program
 
 
-def program(spec: Spec, state: ConsulState) -> Plan | None:
+def program(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return what is to come before there is a Consul to start, as an image or a program.
 
     None when it is there. All of it can be done in a machine that becomes an image.
@@ -452,7 +452,7 @@ def program(spec: Spec, state: ConsulState) -> Plan | None:
     )
 
 
-def _program_of_image(spec: Spec, state: ConsulState) -> Plan | None:
+def _program_of_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return what is to come before systemd can run the image's program; None when it can."""
     present_image = (state.program_of or "").partition(" ")[0]
     if present_image == spec.consul.image:
@@ -462,7 +462,7 @@ def _program_of_image(spec: Spec, state: ConsulState) -> Plan | None:
     if state.archive is not None:
         take: Change = TakeProgram(state.archive, spec.consul.image)
         if not spec.consul.archive:
-            take = OrPull(take, state.archive, PullArchive(spec.consul.image))
+            take = UseArchiveOrPull(take, state.archive, PullArchive(spec.consul.image))
         return change(*_note_restart(state), take)
     servers = _other_servers(spec, state)
     return change(
@@ -470,12 +470,12 @@ def _program_of_image(spec: Spec, state: ConsulState) -> Plan | None:
     )
 
 
-def _other_servers(spec: Spec, state: ConsulState) -> tuple[str, ...]:
+def _other_servers(spec: NodeSpec, state: ConsulState) -> tuple[str, ...]:
     """Return those that may have the image."""
     return tuple(server for server in server_names(spec.join) if server != state.address)
 
 
-def _image(spec: Spec, state: ConsulState) -> Plan | None:
+def _image(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return what is to come before the System Engine has Consul's image; None when it has."""
     start = service_prerequisites.runs(
         paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays
@@ -494,7 +494,7 @@ def _image(spec: Spec, state: ConsulState) -> Plan | None:
     return change(bring_image)
 
 
-def _too_large_a_step(spec: Spec, state: ConsulState) -> Plan | None:
+def _too_large_a_step(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return what keeps this server from the version that the spec asks for, if anything does."""
     if not spec.is_server or _has_program_of(spec, state):
         return None
@@ -512,7 +512,7 @@ def _too_large_a_step(spec: Spec, state: ConsulState) -> Plan | None:
     )
 
 
-def _has_program_of(spec: Spec, state: ConsulState) -> bool:
+def _has_program_of(spec: NodeSpec, state: ConsulState) -> bool:
     """Whether this node has the spec's Consul already, whatever version its name suggests."""
     if spec.consul.runtime == "container":
         return state.container is not None and _image_of(state.container) == spec.consul.image
@@ -532,7 +532,7 @@ def _image_of(container: ContainerState) -> str:
 # -- the running Consul
 
 
-def _answers(spec: Spec, state: ConsulState) -> Plan:
+def _answers(spec: NodeSpec, state: ConsulState) -> Plan:
     """Wait until Consul answers, and bring it what it takes over by a reload."""
     agent = state.agent
     if agent is None:
@@ -550,7 +550,7 @@ def _answers(spec: Spec, state: ConsulState) -> Plan:
     return done(f"Consul {agent.version} at {agent.address}{_weakness(spec, agent.version)}")
 
 
-def _weakness(spec: Spec, version: str) -> str:
+def _weakness(spec: NodeSpec, version: str) -> str:
     """Name CVE-2021-37219, where this version has it: no setting mends it (Consul's changelog)."""
     major, minor, patch = numbers(f"{version}.0.0")[:3]
     first_safe_patches = {8: 15, 9: 9, 10: 2}  # of 1.8, 1.9 and 1.10
@@ -561,7 +561,7 @@ def _weakness(spec: Spec, version: str) -> str:
     return "; too old: a worker's root can write to the servers' log (CVE-2021-37219)"
 
 
-def _another_consul(spec: Spec, state: ConsulState, agent: ConsulSelf) -> Plan:
+def _another_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> Plan:
     """Block for a Consul that is not run as the spec says, or that is not ours at all."""
     place = f"node {agent.node_name}, datacenter {agent.datacenter}, at {agent.address}"
     if state.config is not None and _is_this_node(spec, state, agent):
@@ -572,10 +572,11 @@ def _another_consul(spec: Spec, state: ConsulState, agent: ConsulSelf) -> Plan:
     return block(
         f"another Consul runs here already: {place}",
         fix="stop and disable it (systemctl disable --now consul), or leave this node to it",
+        code="other-consul-running",
     )
 
 
-def _is_this_node(spec: Spec, state: ConsulState, agent: ConsulSelf) -> bool:
+def _is_this_node(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> bool:
     """Whether the Consul that answers is the one that this node is to have, by what it says."""
     return (
         agent.datacenter == spec.datacenter

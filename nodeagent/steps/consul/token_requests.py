@@ -19,7 +19,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.address import address_of
 from nodeagent.spec.secrets import ServerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.worker_requests import ADMITTED, Request
 from nodeagent.steps.node.identity import NODE_NAME
 
@@ -49,7 +49,7 @@ class OpenRequests:
 
 
 def observe(
-    spec: Spec, host: Host, own: ServerSecrets, entries: Entries, members: Iterable[Member]
+    spec: NodeSpec, host: Host, own: ServerSecrets, entries: Entries, members: Iterable[Member]
 ) -> OpenRequests:
     """Unseal the requests that are this server's to answer."""
     found = list(_of_living_members(spec, entries, members))
@@ -64,7 +64,7 @@ def observe(
     return replace(requests, to_answer=tuple(unsealed))
 
 
-def _leave_to_leader(spec: Spec, host: Host, new: Sequence[ReceivedRequest]) -> OpenRequests:
+def _leave_to_leader(spec: NodeSpec, host: Host, new: Sequence[ReceivedRequest]) -> OpenRequests:
     """Leave these to the leader until the oldest is overdue; the more there are, the later."""
     if host.consul.leader().partition(":")[0] == address_of(spec, host):
         return OpenRequests()
@@ -80,7 +80,7 @@ def _leave_to_leader(spec: Spec, host: Host, new: Sequence[ReceivedRequest]) -> 
 
 
 def _of_living_members(
-    spec: Spec, entries: Entries, members: Iterable[Member]
+    spec: NodeSpec, entries: Entries, members: Iterable[Member]
 ) -> Iterator[ReceivedRequest]:
     """Yield the requests that are not granted yet.
 

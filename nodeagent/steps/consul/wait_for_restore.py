@@ -10,14 +10,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import RunBeside
+from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.converge.plan import Plan, block, change, wait
 from nodeagent.machine.model import Member
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.records.backup_records import Progress, Restored
 
-RESTORE = RunBeside(
+RESTORE = StartTransientUnit(
     paths.RESTORE_UNIT,
     "restore the cluster from its backup",
     (str(paths.LAUNCHER), "restore-here"),
@@ -45,7 +45,7 @@ def seating_server(restored: Restored, members: Iterable[Member]) -> str:
     return restored.node if restored.node in servers else min(servers, default="")
 
 
-def observe(spec: Spec, host: Host) -> Restoration | None:
+def observe(spec: NodeSpec, host: Host) -> Restoration | None:
     if not is_to_restore(spec, host):
         return None
     is_at_work = host.systemd.unit(paths.RESTORE_UNIT).is_active  # first: it says "done", then ends
@@ -58,5 +58,5 @@ def diff(restoration: Restoration) -> Plan:
     if not restoration.is_at_work:
         return change(RESTORE)
     if progress.fix:
-        return block(progress.sentence, fix=progress.fix)
-    return wait(progress.sentence)
+        return block(progress.message, fix=progress.fix)
+    return wait(progress.message)

@@ -64,7 +64,7 @@ def begin(state: EngineState, record: Record, merged: Options) -> Plan:
         return change(
             restore(record),
             note(as_before),
-            RemoveFile(paths.RESTART_PENDING),
+            RemoveFile(paths.ENGINE_RESTART_PENDING),
         )
     return _write(state, record, merged)
 
@@ -86,6 +86,7 @@ def _stay_with_good_file(state: EngineState, record: Record) -> Plan:
         f"the Engine is back on its last good options, because it does not run with those of "
         f"{paths.SPEC}: {record.words}",
         fix=f"edit engine in {paths.SPEC} or {paths.DAEMON_JSON}",
+        code="options-rolled-back",
     )
 
 
@@ -201,7 +202,7 @@ def follow(state: EngineState, record: Record) -> Plan:
         or _wait_for_answer(state)
         or _compare(state, record)
         or _remember(state, record)
-        or done(_summary(state, record))
+        or _done(state, record)
     )
 
 
@@ -209,13 +210,13 @@ def _settle_notes(state: EngineState, record: Record) -> Plan | None:
     """Complete what a kill has left half noted."""
     due = state.due
     if due is None and state.pending is not None:
-        return change(RemoveFile(paths.RESTART_PENDING))  # an earlier version's
+        return change(RemoveFile(paths.ENGINE_RESTART_PENDING))  # an earlier version's
     if due is None or due.at_s:
         return None
     if record.trial and not is_on_trial(state, record):  # the file could never be written
         ended = record.without_trial()
         as_before = replace(ended, options=record.before)
-        return change(note(as_before), RemoveFile(paths.RESTART_PENDING))
+        return change(note(as_before), RemoveFile(paths.ENGINE_RESTART_PENDING))
     return change(pend("restart", state))
 
 
@@ -280,7 +281,7 @@ def _take_over(state: EngineState, record: Record) -> Plan | None:
     if state.info is None:
         return wait("docker.service to answer on its socket")
     if _is_in_use(state, state.info.swarm):
-        return done(f"{_summary(state, record)}; new options wait for a restart")
+        return _done(state, record, "; new options wait for a restart")
     return change(_restart())
 
 
@@ -318,9 +319,9 @@ def _compare(state: EngineState, record: Record) -> Plan | None:
     if _has_just_reloaded(state):
         return wait("the Engine to show its new options")
     if is_on_trial(state, record):
-        failed = replace(record, fault=mismatch.sentence)
+        failed = replace(record, fault=mismatch.message)
         return change(note(failed))
-    return block(mismatch.sentence, fix=mismatch.fix)
+    return block(mismatch.message, fix=mismatch.fix)
 
 
 def _has_just_reloaded(state: EngineState) -> bool:
@@ -342,7 +343,7 @@ def _remember(state: EngineState, record: Record) -> Plan | None:
         # Containers whose network was not there are started by the Engine's next start alone.
         return change(pend("restart", state), RemoveFile(paths.STORE_MISSED))
     if state.pending is not None:
-        return change(RemoveFile(paths.RESTART_PENDING))
+        return change(RemoveFile(paths.ENGINE_RESTART_PENDING))
     run = run_record(state, state.file_options)
     if record.options and state.ran != run:
         return change(WriteFile(paths.ENGINE_RAN, run, 0o600))
@@ -360,13 +361,13 @@ def note(record: Record) -> Change:
 def pend(kind: str, state: EngineState) -> Change:
     """Write down what the Engine has yet to do; see Pending."""
     pending = Pending(kind, state.now_s)
-    return WriteFile(paths.RESTART_PENDING, pending.dump(), 0o600)
+    return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
 def restart_is_due() -> Change:
     """As `pend`, before the change that needs it; the node restarts in its turn."""
     pending = Pending("restart", 0)
-    return WriteFile(paths.RESTART_PENDING, pending.dump(), 0o600)
+    return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
 def _restart() -> Change:
@@ -423,7 +424,7 @@ class _Mismatch:
     """An option that the Engine runs with although daemon.json says otherwise."""
 
     option: str
-    sentence: str
+    message: str
 
     @property
     def fix(self) -> str:
@@ -482,23 +483,21 @@ def _option_mismatch(state: EngineState, record: Record, info: EngineInfo) -> _M
     return None
 
 
-def _summary(state: EngineState, record: Record) -> str:
-    """Return the Engine's version and log driver, and containers that keep older log settings."""
+def _done(state: EngineState, record: Record, suffix: str = "") -> Plan:
+    """Report the Engine's version and log driver, and containers that keep older log settings."""
     driver = ""
     if state.info is not None:
         shown_options = state.info.options
         driver = str(shown_options.get("log-driver", ""))
-    summary = f"Docker Engine {state.version}, logs {driver}"
+    summary = f"Docker Engine {state.version}, logs {driver}{suffix}"
     containers = _with_older_log_settings(state, record, driver)
     if not containers:
-        return summary
+        return done(summary)
     names = ", ".join(containers[:3])
     if len(containers) > 3:
         names += ", …"
-    return (
-        f"{summary}; {len(containers)} containers are older and keep their own log settings: "
-        f"{names}"
-    )
+    detail = f"{len(containers)} containers are older and keep their own log settings: {names}"
+    return done(summary, detail=detail, code="older-log-settings")
 
 
 def _with_older_log_settings(state: EngineState, record: Record, driver: str) -> list[str]:

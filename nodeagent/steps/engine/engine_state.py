@@ -18,7 +18,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
 from nodeagent.spec.address import address_of
 from nodeagent.spec.engine_options import Options
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import network_db
 from nodeagent.steps.node import dns
 from nodeagent.steps.swarm import mode, overlay_mtu
@@ -174,7 +174,7 @@ class EngineState:
         return usual_s + extra_s
 
 
-def observe(spec: Spec, host: Host) -> EngineState:
+def observe(spec: NodeSpec, host: Host) -> EngineState:
     """Read the Engine's files, and ask its unit, its program and the Engine itself.
 
     Raises HostError where an Engine that runs does not answer, unless it is late: then the plan is
@@ -207,7 +207,7 @@ def _from_files(host: Host) -> EngineState:
         version=host.engine_program.version(),
         daemon_json=host.files.read(paths.DAEMON_JSON),
         record=host.files.read(paths.ENGINE_RECORD),
-        pending=host.files.read(paths.RESTART_PENDING),
+        pending=host.files.read(paths.ENGINE_RESTART_PENDING),
         now_s=host.clock.monotonic(),
         wall_s=host.clock.now(),
         candidate=host.files.read(paths.OPTIONS_CANDIDATE),

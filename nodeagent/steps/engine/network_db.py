@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.converge.changes import MoveAside, RestartUnit
+from nodeagent.converge.changes import RenameOutsideSandbox, RestartUnit
 from nodeagent.converge.plan import Plan, block, change
 from nodeagent.machine.dockerd_flags import NETWORK_STORE
 
@@ -52,4 +52,4 @@ def renew(store: Path, networks: tuple[str, ...], *, is_aside: bool) -> Plan:
             fix=f"mv -n {store} /root/; systemctl restart docker; docker network create …",
         )
     reason = "the Engine cannot start with it, and it has no networks of yours"
-    return change(MoveAside(store, aside(store), reason), restart)
+    return change(RenameOutsideSandbox(store, aside(store), reason), restart)

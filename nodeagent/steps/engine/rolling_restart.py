@@ -23,7 +23,7 @@ from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.engine_state import Pending, awaits_restart
 from nodeagent.steps.node.identity import NODE_NAME
 from nodeagent.steps.records.kv_keys import Keys
@@ -66,9 +66,9 @@ class RestartState:
         return self.began_s > self.pending.at_s
 
 
-def observe(spec: Spec, host: Host) -> RestartState:
+def observe(spec: NodeSpec, host: Host) -> RestartState:
     """Read what is due here. Only a server that has something to do looks at the other servers."""
-    pending_text = host.files.read(paths.RESTART_PENDING)
+    pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
     engine = host.systemd.unit(paths.ENGINE_UNIT)
     state = RestartState(
         node=host.network.hostname(),
@@ -77,7 +77,7 @@ def observe(spec: Spec, host: Host) -> RestartState:
         lock=_lock(spec, host),
         managers={},
         reboot=_is_reboot_due(spec, host),
-        is_going_down=host.files.exists(paths.REBOOT_ASKED),
+        is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
         naming=hostname_mismatch.observe(host),
     )
     if host.files.exists(paths.STORE_MISSED):
@@ -101,13 +101,13 @@ def observe(spec: Spec, host: Host) -> RestartState:
     )
 
 
-def _lock(spec: Spec, host: Host) -> Entry | None:
+def _lock(spec: NodeSpec, host: Host) -> Entry | None:
     key = Keys(spec.key_prefix).restart_lock
     entries = host.consul.get(key)
     return entries.get(key)
 
 
-def _updated_node(spec: Spec, host: Host) -> str:
+def _updated_node(spec: NodeSpec, host: Host) -> str:
     """Return which other node is updated now; "" for none, and where that has failed."""
     key = Keys(spec.key_prefix).update_turn
     turn = Turn.parse(host.consul.get(key).get(key, ABSENT).value)
@@ -115,7 +115,7 @@ def _updated_node(spec: Spec, host: Host) -> str:
     return turn.node if is_away and turn.node != host.network.hostname() else ""
 
 
-def _is_reboot_due(spec: Spec, host: Host) -> bool:
+def _is_reboot_due(spec: NodeSpec, host: Host) -> bool:
     """Whether `kernel` has asked for a reboot since the last one, and the spec allows it."""
     kernel = spec.kernel
     if not kernel.memory_accounting or kernel.reboot != "once":
@@ -127,12 +127,12 @@ def _is_reboot_due(spec: Spec, host: Host) -> bool:
     return boot_of_request == this_boot
 
 
-def _is_classic(spec: Spec, host: Host) -> bool:
+def _is_classic(spec: NodeSpec, host: Host) -> bool:
     info = host.engine.info()
     return mode.decide(spec, host, info).is_classic
 
 
-def _managers(spec: Spec, host: Host) -> Mapping[str, bool]:
+def _managers(spec: NodeSpec, host: Host) -> Mapping[str, bool]:
     """Return the Swarm's managers, by name, and whether each can be reached."""
     if _is_classic(spec, host):
         return host.consul.instances(MANAGER_SERVICE)
@@ -146,7 +146,7 @@ def _managers(spec: Spec, host: Host) -> Mapping[str, bool]:
     return managers
 
 
-def diff(spec: Spec, state: RestartState) -> Plan:
+def diff(spec: NodeSpec, state: RestartState) -> Plan:
     """Take the lock, restart the Engine or reboot, and release the lock: each in its own round."""
     if state.is_going_down:
         return wait("the reboot")
@@ -163,7 +163,7 @@ def diff(spec: Spec, state: RestartState) -> Plan:
         if session:
             return change(ReleaseLock(key, session))
         summary = "no restart of the Engine is due"
-        return done(summary, is_pending=naming.is_watched, notice=naming.sentence)
+        return done(summary, is_pending=naming.is_watched, notice=naming.message)
     if state.is_restarted:
         return wait("the Engine to be a healthy member again")
     awaited = _awaited(spec, state, lock)
@@ -173,12 +173,12 @@ def diff(spec: Spec, state: RestartState) -> Plan:
         reason = "take the lock for restarting the Engine"
         return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))
     if state.reboot:
-        return change(Reboot(paths.REBOOT_ASKED, "for its new command line", session))
-    reason = naming.sentence or f"{paths.DAEMON_JSON} changed"
+        return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
+    reason = naming.message or f"{paths.DAEMON_JSON} changed"
     return change(RestartUnit(paths.ENGINE_UNIT, reason, session))
 
 
-def _awaited(spec: Spec, state: RestartState, lock: Entry) -> str:
+def _awaited(spec: NodeSpec, state: RestartState, lock: Entry) -> str:
     """Return what has to come before this node's Engine can be restarted; "" for nothing."""
     is_ours = bool(lock.held_by(state.node))
     if lock.session and not is_ours:

@@ -10,10 +10,11 @@ from __future__ import annotations
 from nodeagent import paths
 from nodeagent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit, WriteFile
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.machine import dockerd_flags
 from nodeagent.spec import daemon_json_rules, engine_options
 from nodeagent.spec.engine_options import Options, Record
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback
 from nodeagent.steps.engine.engine_state import EngineState, observe
 from nodeagent.steps.node import service_prerequisites
@@ -24,7 +25,7 @@ from nodeagent.steps.swarm import overlay_mtu as mtu
 OLDEST = (20, 10)
 
 
-def diff(spec: Spec, state: EngineState) -> Plan:
+def diff(spec: NodeSpec, state: EngineState) -> Plan:
     """Merge the spec's options into daemon.json, and have the Engine run with that file.
 
     Options that the Engine did not run with are taken back first, whatever else is wrong. Where the
@@ -40,6 +41,7 @@ def diff(spec: Spec, state: EngineState) -> Plan:
         return block(
             f"{paths.ENGINE_RECORD} does not say which options are nodeagent's",
             fix=f"rm {paths.ENGINE_RECORD}; the options in {paths.DAEMON_JSON} are then yours",
+            code="options-record-damaged",
         )
     if record.fault:
         return config_rollback.way_back(state, record)
@@ -97,7 +99,7 @@ def _too_old(state: EngineState) -> Plan | None:
     return None
 
 
-def _merge(spec: Spec, state: EngineState, record: Record) -> Options | Plan:
+def _merge(spec: NodeSpec, state: EngineState, record: Record) -> Options | Plan:
     """Return what daemon.json is to hold; a plan that blocks where this Engine cannot have that.
 
     In a classic Swarm, the Engine gets its store once Consul knows its token. The note of that is
@@ -117,7 +119,9 @@ def _merge(spec: Spec, state: EngineState, record: Record) -> Options | Plan:
         spec.engine, state.dns, file_options, record, flags, classic, overlay_mtu
     )
     if merged.conflict:
-        return block(merged.conflict, fix=merged.fix)
+        is_classics = merged.conflicting_key in classic
+        code: ReasonCode = "classic-option-conflict" if is_classics else ""
+        return block(merged.conflict, fix=merged.fix, code=code)
     refusal, fix = daemon_json_rules.refusal(
         merged.options,
         state.version,
@@ -130,7 +134,7 @@ def _merge(spec: Spec, state: EngineState, record: Record) -> Options | Plan:
     return merged.options
 
 
-def as_found(spec: Spec, state: EngineState) -> Plan:
+def as_found(spec: NodeSpec, state: EngineState) -> Plan:
     """Say which options an adopted Engine goes without."""
     if state.info is None:
         return wait("docker.service to answer on its socket")
@@ -149,7 +153,7 @@ def as_found(spec: Spec, state: EngineState) -> Plan:
     return done(f"{summary}; later: {names}" if names else summary)
 
 
-def undo(_spec: Spec, state: EngineState) -> Plan:
+def undo(_spec: NodeSpec, state: EngineState) -> Plan:
     """Take our options out of daemon.json, have the Engine read it, and remove our notes.
 
     Where only the owner's options are left, the file is what it was before us, to the byte.
@@ -173,7 +177,7 @@ def undo(_spec: Spec, state: EngineState) -> Plan:
         if not state.is_restarted:
             return change(RestartUnit(paths.ENGINE_UNIT, f"{paths.DAEMON_JSON} changed"))
     notes = (
-        paths.RESTART_PENDING,
+        paths.ENGINE_RESTART_PENDING,
         paths.OPTIONS_CANDIDATE,
         paths.ORIGINAL_DAEMON_JSON,
         paths.ENGINE_RECORD,

@@ -9,19 +9,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
-from typing import Any
+from dataclasses import asdict, dataclass
+from typing import Generic
 
 from nodeagent import paths
-from nodeagent.converge.plan import Plan, Step, done
+from nodeagent.converge.plan import Observed, Plan, Step, done
 from nodeagent.machine import json_text
 from nodeagent.machine.model import EngineInfo
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 
 ADOPTED = "adopted"  # in the registrations of such a node
-
-Diff = Callable[[Spec, Any], Plan]
 
 
 @dataclass(frozen=True)
@@ -56,29 +54,39 @@ class Adoption:
         return adoption.node_id == engine.swarm.node_id
 
 
-def deferred(step: Step, as_found: Diff | None = None) -> Step:
-    """Return a step that is undone, and not done, while the node is to stay as it was found.
+@dataclass(frozen=True)
+class DeferredState(Generic[Observed]):
+    """The state of a step that `deferred` has wrapped."""
 
-    `as_found` says how it stands then.
+    is_as_found: bool
+    of_step: Observed
+
+
+def deferred(
+    step: Step[Observed], as_found: Callable[[NodeSpec, Observed], Plan] | None = None
+) -> Step[DeferredState[Observed]]:
+    """Wrap a step so that, on an adopted node, it reverts its changes and makes none.
+
+    That lasts until `nodeagent adopt --options`. `as_found` gives the step's plan for that time.
     """
 
-    def observe(spec: Spec, host: Host) -> tuple[bool, Any]:
+    def observe(spec: NodeSpec, host: Host) -> DeferredState[Observed]:
         adoption = Adoption.read(host.files)
-        return adoption is not None and adoption.is_as_found, step.observe(spec, host)
+        is_as_found = adoption is not None and adoption.is_as_found
+        return DeferredState(is_as_found, step.observe(spec, host))
 
-    def diff(spec: Spec, state: tuple[bool, Any]) -> Plan:
-        is_as_found, own_state = state
-        if not is_as_found:
-            return step.diff(spec, own_state)
+    def diff(spec: NodeSpec, state: DeferredState[Observed]) -> Plan:
+        if not state.is_as_found:
+            return step.diff(spec, state.of_step)
         undoing = undo(spec, state)
         if not undoing.is_done:
             return undoing
         if as_found is not None:
-            return as_found(spec, own_state)
-        plan = step.diff(spec, own_state)
+            return as_found(spec, state.of_step)
+        plan = step.diff(spec, state.of_step)
         return plan if plan.is_done else done("as found, until `nodeagent adopt --options`")
 
-    def undo(spec: Spec, state: tuple[bool, Any]) -> Plan:
-        return step.undo(spec, state[1]) if step.undo else done("")
+    def undo(spec: NodeSpec, state: DeferredState[Observed]) -> Plan:
+        return step.undo(spec, state.of_step) if step.undo else done("")
 
-    return replace(step, observe=observe, diff=diff, undo=undo if step.undo else None)
+    return step.wrap(observe, diff, undo)

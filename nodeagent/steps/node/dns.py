@@ -32,10 +32,10 @@ from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.machine.model import Interface, Listener, Rule, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
 from nodeagent.steps.node.resolv_conf import (
-    MOST_SERVERS,
+    MAX_SERVERS,
     NAMESERVER,
     DnsServers,
     asks_resolved,
@@ -95,7 +95,7 @@ class DnsState:
     journal: tuple[str, ...] = ()  # the last lines of the unit, if it has failed
 
 
-def observe(spec: Spec, host: Host) -> DnsState:
+def observe(spec: NodeSpec, host: Host) -> DnsState:
     unit, journal = service_prerequisites.look(paths.DNS_UNIT, host)
     is_resolved = uses_resolved(host)
     drop_in = host.files.read(DROP_IN)
@@ -125,7 +125,7 @@ def observe(spec: Spec, host: Host) -> DnsState:
     )
 
 
-def diff(spec: Spec, state: DnsState) -> Plan:
+def diff(spec: NodeSpec, state: DnsState) -> Plan:
     """First the address, then who answers there."""
     trouble = _trouble(state)
     if trouble is not None:
@@ -186,7 +186,7 @@ def _trouble(state: DnsState) -> Plan | None:
     return None
 
 
-def _through_resolved(spec: Spec, state: DnsState) -> Plan:
+def _through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
     """Have systemd-resolved listen on the address and send the domain to Consul.
 
     It reads the drop-in when it starts, so it is restarted once. RESOLVED_RESTART_PENDING keeps
@@ -223,7 +223,7 @@ def _through_resolved(spec: Spec, state: DnsState) -> Plan:
     )
 
 
-def _through_consul(spec: Spec, state: DnsState) -> Plan:
+def _through_consul(spec: NodeSpec, state: DnsState) -> Plan:
     """Make Consul the first server in resolv.conf; it listens by its own configuration."""
     leaving = _leave_resolved(state)
     if leaving is not None:
@@ -234,16 +234,16 @@ def _through_consul(spec: Spec, state: DnsState) -> Plan:
         return change(WriteFile(RESOLV_CONF, with_consul, KEEP_MODE))
     summary = f"names under {spec.domain} resolve through Consul on {ADDRESS}"
     owners_servers = _owners_servers(resolv_conf)
-    unread_servers = owners_servers[MOST_SERVERS - 1 :]  # Consul is the first that is read
+    unread_servers = owners_servers[MAX_SERVERS - 1 :]  # Consul is the first that is read
     if unread_servers:
-        summary += f"; {', '.join(unread_servers)} is not used: the limit is {MOST_SERVERS} servers"
+        summary += f"; {', '.join(unread_servers)} is not used: the limit is {MAX_SERVERS} servers"
     if not _reachable(owners_servers):
         summary += "; for other names containers ask Docker's default servers, "
         summary += "as they cannot reach this machine's"
     return done(summary)
 
 
-def undo(_spec: Spec, state: DnsState) -> Plan:
+def undo(_spec: NodeSpec, state: DnsState) -> Plan:
     """Leave nothing of this, to the byte."""
     if state.resolv_conf is not None:
         resolv_conf = without_line(state.resolv_conf)
@@ -308,7 +308,7 @@ def container_servers(is_resolved: bool, resolv_conf: str | None) -> DnsServers:
     if is_resolved:
         return (ADDRESS,)
     next_servers = _reachable(_owners_servers(resolv_conf)) or DOCKERS_OWN
-    return (ADDRESS, *next_servers[: MOST_SERVERS - 1])
+    return (ADDRESS, *next_servers[: MAX_SERVERS - 1])
 
 
 def forwarders(host: Host) -> DnsServers:
@@ -361,7 +361,7 @@ def _is_reachable(server: str) -> bool:
     return not stands_for_asker
 
 
-def _peers(spec: Spec, host: Host) -> Peers:
+def _peers(spec: NodeSpec, host: Host) -> Peers:
     """Return the networks of the default routes' interfaces, and that of the cluster address."""
     interfaces = host.network.interfaces()
     own_address = address_of(spec, host)

@@ -30,7 +30,7 @@ from nodeagent.machine import json_text
 from nodeagent.machine.model import short_name
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.address import NoAddress, address_of
-from nodeagent.spec.spec import Role, Spec
+from nodeagent.spec.spec import NodeSpec, Role
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.node import data_disks
@@ -171,7 +171,7 @@ class IdentityState:
     original: str = ""  # where a machine still answers that may be the one this was restored from
     disks: DisksState = field(default_factory=DisksState)
 
-    def wanted(self, spec: Spec) -> Record:
+    def wanted(self, spec: NodeSpec) -> Record:
         """Return the record that this machine is to have under this spec."""
         return Record(
             cluster=spec.cluster,
@@ -187,7 +187,7 @@ class IdentityState:
             format=str(FORMAT),
         )
 
-    def copied_from(self, spec: Spec) -> Record | None:
+    def copied_from(self, spec: NodeSpec) -> Record | None:
         """Return what is recorded if that is another machine, None if it is this one.
 
         Raises ValueError, TypeError or KeyError when the record cannot be read.
@@ -214,7 +214,7 @@ def is_machine_id(text: str) -> bool:
     return text not in ("", "uninitialized")
 
 
-def observe(spec: Spec, host: Host) -> IdentityState:
+def observe(spec: NodeSpec, host: Host) -> IdentityState:
     """Look at the machine and, where its disk may be a copy, for what else that would disturb."""
     state = replace(look(spec, host), disks=data_disks.observe(host))
     unwanted: tuple[str, ...] = ()
@@ -230,7 +230,7 @@ def observe(spec: Spec, host: Host) -> IdentityState:
     return replace(state, containers=containers)
 
 
-def look(spec: Spec, host: Host) -> IdentityState:
+def look(spec: NodeSpec, host: Host) -> IdentityState:
     """Return what can be seen while no daemon runs yet, as at boot."""
     try:
         address = address_of(spec, host)
@@ -297,10 +297,10 @@ def _living_original(state: IdentityState, host: Host) -> str:
 
 def _living_namesake(state: IdentityState, host: Host) -> str:
     """Return where the machine lives whose state was last put aside here, if it has this name."""
-    numbers = [int(name) for name in host.files.names(paths.ASIDE) if name.isdigit()]
+    numbers = [int(name) for name in host.files.names(paths.QUARANTINE) if name.isdigit()]
     if not numbers:
         return ""
-    latest = paths.ASIDE / str(max(numbers))
+    latest = paths.QUARANTINE / str(max(numbers))
     former_text = host.files.read(latest / paths.IDENTITY.name)
     former = _parse_or_none(former_text)
     if former is None or former.hostname != state.hostname:
@@ -324,7 +324,7 @@ def _parse_or_none(text: str | None) -> Record | None:
         return None
 
 
-def is_copied(spec: Spec, state: IdentityState) -> bool:
+def is_copied(spec: NodeSpec, state: IdentityState) -> bool:
     """Whether this disk's state belongs to another machine, as far as its record can be read."""
     try:
         return state.has_machine_id and state.copied_from(spec) is not None
@@ -332,7 +332,7 @@ def is_copied(spec: Spec, state: IdentityState) -> bool:
         return False
 
 
-def diff(spec: Spec, state: IdentityState) -> Plan:
+def diff(spec: NodeSpec, state: IdentityState) -> Plan:
     """Record whose state this is; block where the spec or the machine contradicts the record."""
     if not re.fullmatch(NODE_NAME, state.hostname):
         return block(
@@ -391,7 +391,7 @@ def _no_place(state: IdentityState) -> Plan | None:
     return None
 
 
-def _keep_record(spec: Spec, state: IdentityState, recorded: Record | None) -> Plan:
+def _keep_record(spec: NodeSpec, state: IdentityState, recorded: Record | None) -> Plan:
     """Write or update this node's record; block for what a running node cannot change."""
     record = state.wanted(spec)
     if (spec.consul.port_offset or 0) != paths.CONSUL_OFFSET:
@@ -436,7 +436,7 @@ def _write(record: Record) -> Plan:
     return change(WriteFile(paths.IDENTITY, record.dump(), 0o600))
 
 
-def former_name(spec: Spec, host: Host) -> str:
+def former_name(spec: NodeSpec, host: Host) -> str:
     """Return the name under which this worker is in its cluster, if it was renamed since; else "".
 
     Only a name that the next boot will have, too, counts as the new one: until DHCP or cloud-init

@@ -11,15 +11,16 @@ the reason in its summary. docs/decisions/0010 has what kernels and distribution
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.converge.changes import Reboot, RemoveFile, RestartUnit, StartUnit, WriteFile
 from nodeagent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.swarm import mode
 
 CGROUP = Path("/sys/fs/cgroup")
@@ -76,7 +77,7 @@ class KernelState:
     is_member: bool = False  # of a Swarm, whose other members it has to mind
 
 
-def observe(_spec: Spec, host: Host) -> KernelState:
+def observe(_spec: NodeSpec, host: Host) -> KernelState:
     """Look whether accounting is on, and only where it is off for the reasons."""
     files = host.files
 
@@ -113,13 +114,13 @@ def observe(_spec: Spec, host: Host) -> KernelState:
         grub_config=text(paths.GRUB_CONFIG),
         grub_unit=host.systemd.unit(paths.GRUB_UNIT),
         rebooted_in=text(paths.KERNEL_REBOOT),
-        is_going_down=files.exists(paths.REBOOT_ASKED),
+        is_going_down=files.exists(paths.REBOOT_REQUESTED),
         is_in_cloud_init=files.exists(paths.CLOUD_INIT_ENABLED) and not has_cloud_init_ended,
         is_member=files.exists(paths.SWARM_MODE) or files.exists(swarm_state),
     )
 
 
-def diff(spec: Spec, state: KernelState) -> Plan:
+def diff(spec: NodeSpec, state: KernelState) -> Plan:
     """Turn accounting on, by a file for GRUB, update-grub and a reboot, in this order."""
     if not spec.kernel.memory_accounting:
         return done("memory accounting is as the kernel has it")
@@ -127,14 +128,15 @@ def diff(spec: Spec, state: KernelState) -> Plan:
         return done(f"memory and swap accounting on (cgroup {state.cgroup})")
     missing = "swap" if state.memory else "memory"
     off = f"{missing} accounting is off (cgroup {state.cgroup})"
+    code: ReasonCode = "swap-accounting-off" if state.memory else "memory-accounting-off"
     reason = _why_not(state)
     if reason:
-        return done(f"{off} and cannot be turned on: {reason}")
+        return done(f"{off} and cannot be turned on: {reason}", code=code)
     if not _is_in_grub(state):
         return _put_into_grub(state)
     if spec.kernel.reboot == "never":
-        return done(f"{off} until the next reboot, which the spec leaves to you")
-    return _reboot_once(state, off)
+        return done(f"{off} until the next reboot, which the spec leaves to you", code=code)
+    return replace(_reboot_once(state, off), code=code)
 
 
 def _put_into_grub(state: KernelState) -> Plan:
@@ -160,10 +162,10 @@ def _reboot_once(state: KernelState, off: str) -> Plan:
         return change(WriteFile(paths.KERNEL_REBOOT, f"{state.boot_id}\n", 0o600))
     if state.is_member:  # the step `restart` does it, under its lock
         return done(f"{off} until the reboot that turns it on")
-    return change(Reboot(paths.REBOOT_ASKED, f"{off}, and is on after it"))
+    return change(Reboot(paths.REBOOT_REQUESTED, f"{off}, and is on after it"))
 
 
-def undo(_spec: Spec, state: KernelState) -> Plan:
+def undo(_spec: NodeSpec, state: KernelState) -> Plan:
     """Take our words from the kernel's next command line.
 
     The drop-in is emptied first and removed last. An empty one shows a run that was killed that

@@ -15,7 +15,7 @@ from nodeagent.converge.changes import DisableUnit, RestartUnit
 from nodeagent.converge.plan import Plan, Step, change, done
 from nodeagent.machine.model import Rule, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
 
 # What the unit sets: the machine's own packets go their way, and those that it would forward for
@@ -40,32 +40,32 @@ class GuardState:
     journal: tuple[str, ...] = ()  # the last lines of the unit, if it has failed
 
 
-def observe(spec: Spec, host: Host) -> GuardState | None:
+def observe(spec: NodeSpec, host: Host) -> GuardState | None:
     """Return None where the spec switches security off: nothing is looked at then."""
     if spec.security == "off":
         return None
-    unit, journal = service_prerequisites.look(paths.GUARD_UNIT, host)
+    unit, journal = service_prerequisites.look(paths.METADATA_BLOCK_UNIT, host)
     return GuardState(unit, host.network.rules(), journal)
 
 
-def diff(spec: Spec, state: GuardState | None) -> Plan:
+def diff(spec: NodeSpec, state: GuardState | None) -> Plan:
     if spec.security == "off" or state is None:
         return done("security is off: containers can reach the metadata service")
-    start = service_prerequisites.runs(paths.GUARD_UNIT, state.unit, state.journal)
+    start = service_prerequisites.runs(paths.METADATA_BLOCK_UNIT, state.unit, state.journal)
     if start is not None:
         return start
     missing_rules = set(ROUTING_RULES) - set(state.rules)
     if missing_rules:
-        return change(RestartUnit(paths.GUARD_UNIT, "one of its rules is gone"))
+        return change(RestartUnit(paths.METADATA_BLOCK_UNIT, "one of its rules is gone"))
     return done("containers cannot reach the metadata service")
 
 
-def as_found(spec: Spec, state: GuardState | None) -> Plan:
+def as_found(spec: NodeSpec, state: GuardState | None) -> Plan:
     """Let the containers of an adopted node reach what they did before: it has no keys there."""
     if state is None:
         return diff(spec, state)
     if state.unit.is_active or state.unit.enabled == "enabled":
-        return change(DisableUnit(paths.GUARD_UNIT))
+        return change(DisableUnit(paths.METADATA_BLOCK_UNIT))
     return done("as found: containers can reach the metadata service")
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 # glibc, and programs that do as it does, ask no more servers than these (resolv.conf(5), MAXNS).
-MOST_SERVERS = 3
+MAX_SERVERS = 3
 # Whoever asks one of these addresses asks systemd-resolved (systemd-resolved.service(8)).
 STUB_SERVERS = ("127.0.0.53", "127.0.0.54")
 # As glibc reads it: the word begins the line, and the address ends at a space or a comment.
@@ -19,7 +19,7 @@ DnsServers = tuple[str, ...]  # their addresses, in the order in which they are 
 
 
 def servers_in(resolv_conf: str | None) -> DnsServers:
-    """Return the servers that resolv.conf names, which may be more than MOST_SERVERS.
+    """Return the servers that resolv.conf names, which may be more than MAX_SERVERS.
 
     `resolv_conf` is None if the file is missing.
     """

@@ -14,9 +14,9 @@ from nodeagent.converge.changes import (
     Fetch,
     FetchFromServers,
     LoadImage,
-    OrPull,
     PullImage,
     StartUnit,
+    UseArchiveOrPull,
 )
 from nodeagent.converge.plan import Plan, block, change, wait
 from nodeagent.machine.model import Unit
@@ -89,7 +89,7 @@ def bring_image(
     if source.sha256 and is_here:
         archive = paths.IMAGES / source.sha256
         load = LoadImage(archive, source.image)
-        return load if source.archive else OrPull(load, archive, PullImage(source.image))
+        return load if source.archive else UseArchiveOrPull(load, archive, PullImage(source.image))
     return bring_archive(source, servers, PullImage(source.image))
 
 

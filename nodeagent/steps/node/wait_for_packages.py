@@ -8,14 +8,14 @@ started that is only half there.
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass
+from typing import Generic, cast
 
 from nodeagent import paths
-from nodeagent.converge.plan import Plan, Step, block, wait
+from nodeagent.converge.plan import Observed, Plan, Step, block, wait
 from nodeagent.errors import HostError
-from nodeagent.machine.protocols import Files, Host, glance
-from nodeagent.spec.spec import Spec
+from nodeagent.machine.protocols import Files, Host, cached_host
+from nodeagent.spec.spec import NodeSpec
 
 
 def _wait_or_block(files: Files) -> Plan | None:
@@ -33,34 +33,40 @@ def _wait_or_block(files: Files) -> Plan | None:
     )
 
 
-def after_packages(step: Step) -> Step:
-    """Return a step that changes nothing until the packages are there.
+@dataclass(frozen=True)
+class PackagesState(Generic[Observed]):
+    """The state of a step that `after_packages` has wrapped."""
+
+    unfinished: Plan | None  # a wait or a block, as long as apt has not succeeded
+    of_step: Observed | None  # None: it cannot be observed before that
+
+
+def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
+    """Wrap a step so that it changes nothing until the packages are installed.
 
     Where apt has failed, the node may have worked before: what it had changed can be undone.
     """
 
-    def observe(spec: Spec, host: Host) -> tuple[Plan | None, Any]:
+    def observe(spec: NodeSpec, host: Host) -> PackagesState[Observed]:
         unfinished = _wait_or_block(host.files)
         if unfinished is not None and unfinished.waits_for:
-            return unfinished, None
+            return PackagesState(unfinished, None)
         if not host.systemd.unit(paths.ENGINE_UNIT).exists:
-            host = glance(host)  # apt may have ended since this round first looked at the units
+            host = cached_host(host)  # apt may have ended since this round first read the units
         try:
-            return unfinished, step.observe(spec, host)
+            return PackagesState(unfinished, step.observe(spec, host))
         except HostError:
             if unfinished is None:
                 raise
-            return unfinished, None  # a program that is half there
+            return PackagesState(unfinished, None)  # a program is only half installed
 
-    def diff(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
-        unfinished, own_state = state
-        return unfinished or step.diff(spec, own_state)
+    def diff(spec: NodeSpec, state: PackagesState[Observed]) -> Plan:
+        return state.unfinished or step.diff(spec, cast(Observed, state.of_step))
 
-    def undo(spec: Spec, state: tuple[Plan | None, Any]) -> Plan:
-        unfinished, own_state = state
+    def undo(spec: NodeSpec, state: PackagesState[Observed]) -> Plan:
         assert step.undo is not None
-        if unfinished is not None and own_state is None:
-            return unfinished
-        return step.undo(spec, own_state)
+        if state.unfinished is not None and state.of_step is None:
+            return state.unfinished
+        return step.undo(spec, cast(Observed, state.of_step))
 
-    return replace(step, observe=observe, diff=diff, undo=undo if step.undo else None)
+    return step.wrap(observe, diff, undo)

@@ -6,12 +6,11 @@ no record.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal, TypeVar
+from dataclasses import dataclass, field, fields
+from typing import Annotated, Any, Literal, TypeVar
 
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 
 T = TypeVar("T")
 _GARBLED = (ValueError, TypeError, KeyError, AttributeError, OverflowError)
@@ -32,7 +31,7 @@ def from_json(cls: type[T], data: Any, **others: Any) -> T:
 
 
 def dump(record: Any) -> str:
-    return json.dumps(asdict(record))
+    return records.dump(record)
 
 
 @dataclass(frozen=True)
@@ -174,13 +173,12 @@ class Summary:
 class Progress:
     """How far this server's restoration has come (paths.RESTORE_PROGRESS)."""
 
-    sentence: str = "the restoration to begin"  # completes "waits for", or says what blocks it
+    message: Annotated[str, records.Key("sentence")] = (
+        "the restoration to begin"  # completes "waits for", or says what blocks it
+    )
     fix: str = ""  # only where it is blocked
     is_done: bool = False
 
     @classmethod
     def parse(cls, text: str | None) -> Progress:
-        try:
-            return from_json(cls, json_text.parse(text or ""))
-        except _GARBLED:
-            return cls()
+        return records.parse(cls, text) or cls()

@@ -13,8 +13,9 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
+from typing import Annotated
 
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Service, SwarmNode
 from nodeagent.machine.terminal_text import one_line
 
@@ -51,7 +52,7 @@ class Request:
     is_forced: bool = False  # it is drained also where a new task does not run
 
     def dump(self) -> str:
-        return json.dumps(asdict(self))
+        return records.dump(self)
 
     @classmethod
     def parse(cls, text: str) -> Request | None:
@@ -77,10 +78,10 @@ class Answer:
 
     id: str  # of the request
     state: str  # moving | done | stopped
-    sentence: str
+    message: Annotated[str, records.Key("sentence")]
 
     def dump(self) -> str:
-        return json.dumps(asdict(self))
+        return records.dump(self)
 
     @classmethod
     def parse(cls, text: str) -> Answer | None:

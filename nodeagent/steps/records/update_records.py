@@ -19,7 +19,7 @@ from nodeagent.machine import json_text
 from nodeagent.machine.terminal_text import one_line
 
 KEPT_UPDATES = 10
-_MOST_ITEMS = 100
+_MAX_ITEMS = 100
 _LONGEST = 200  # characters of a sentence
 
 
@@ -159,4 +159,4 @@ def _text(value: Any) -> str:
 
 
 def _texts(values: Sequence[Any]) -> tuple[str, ...]:
-    return tuple(_text(value) for value in list(values)[:_MOST_ITEMS])
+    return tuple(_text(value) for value in list(values)[:_MAX_ITEMS])

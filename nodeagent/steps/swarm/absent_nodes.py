@@ -19,7 +19,7 @@ from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.machine import json_text
 from nodeagent.machine.durations import span
 from nodeagent.machine.model import Entry
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.drain_records import NOTICE, SHUTDOWN, Request
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm.members_state import (
@@ -32,7 +32,7 @@ from nodeagent.steps.swarm.members_state import (
 
 NOTES_PER_GRACE_PERIOD = 100
 SHORTEST_INTERVAL_S = 10.0  # between two notes, however short the grace period is
-MOST_ADDED_S = 60.0  # by one look; two intervals where those are longer
+MAX_ADDED_S = 60.0  # by one look; two intervals where those are longer
 DISPOSABLE_S = 120  # the grace period of a disposable machine that has said nothing: a reboot fits
 SOON_S = 60.0  # so short before its end, a grace period is looked at more often
 
@@ -64,7 +64,7 @@ class Absence:
         return json.dumps(fields)
 
 
-def _grace_s(spec: Spec, state: MembersState, node: str) -> int | None:
+def _grace_s(spec: NodeSpec, state: MembersState, node: str) -> int | None:
     """Return for how long a node may be gone; None for ever."""
     after_s = spec.reaper.after_s
     if not is_disposable(spec, state, node):
@@ -75,7 +75,7 @@ def _grace_s(spec: Spec, state: MembersState, node: str) -> int | None:
     return min(DISPOSABLE_S, after_s or DISPOSABLE_S)
 
 
-def absent_nodes(spec: Spec, state: MembersState) -> Iterator[tuple[str, Absence | None]]:
+def absent_nodes(spec: NodeSpec, state: MembersState) -> Iterator[tuple[str, Absence | None]]:
     """Yield each node that is gone without having left, and what is noted of its absence."""
     keys = Keys(spec.key_prefix)
     leavers = departures(spec, state)
@@ -86,7 +86,7 @@ def absent_nodes(spec: Spec, state: MembersState) -> Iterator[tuple[str, Absence
             yield node, Absence.parse(note)
 
 
-def overdue_nodes(spec: Spec, state: MembersState) -> Iterator[str]:
+def overdue_nodes(spec: NodeSpec, state: MembersState) -> Iterator[str]:
     """Yield the nodes that have been gone for the whole grace period.
 
     Where the provider is asked as well (`reaper.evidence`), they are due once an interval: its
@@ -102,7 +102,7 @@ def overdue_nodes(spec: Spec, state: MembersState) -> Iterator[str]:
             yield node
 
 
-def ends_soon(spec: Spec, state: MembersState) -> bool:
+def ends_soon(spec: NodeSpec, state: MembersState) -> bool:
     """Whether a grace period ends within SOON_S."""
     for node, absence in absent_nodes(spec, state):
         grace_s = _grace_s(spec, state, node)
@@ -116,7 +116,7 @@ def ends_soon(spec: Spec, state: MembersState) -> bool:
     return any(node not in state.alive and not state.is_gone(node) for node in going)
 
 
-def notes(spec: Spec, state: MembersState) -> Iterator[Change]:
+def notes(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Yield what brings the notes in Consul up to date."""
     keys = Keys(spec.key_prefix)
     for node in node_names(spec, state):
@@ -144,7 +144,7 @@ def _is_being_removed(state: MembersState, node: str) -> bool:
     return objection == "" and not why_needed(state, node)
 
 
-def _describe(spec: Spec, state: MembersState, node: str, gone_s: float) -> str:
+def _describe(spec: NodeSpec, state: MembersState, node: str, gone_s: float) -> str:
     """Say for how long a node has been gone, or why the provider objects to removing it."""
     objection = state.evidence.get(node)
     if not objection:
@@ -160,7 +160,7 @@ def _note(keys: Keys, state: MembersState, node: str, gone_s: float, reason: str
     return UpdateRecord(key, absence.dump(), seen_index, reason)
 
 
-def summaries(spec: Spec, state: MembersState) -> Iterator[str]:
+def summaries(spec: NodeSpec, state: MembersState) -> Iterator[str]:
     """Yield a sentence for `status` about each node that is gone."""
     for node, absence in absent_nodes(spec, state):
         grace_s = _grace_s(spec, state, node)
@@ -185,7 +185,7 @@ def _interval_s(grace_s: int) -> float:
 def _gone_s(state: MembersState, absence: Absence, grace_s: int) -> float:
     """For how long a node has been gone by now."""
     since_noted_s = max(state.now - absence.noted_s, 0.0)
-    most_added_s = max(2 * _interval_s(grace_s), MOST_ADDED_S)
+    most_added_s = max(2 * _interval_s(grace_s), MAX_ADDED_S)
     added_s = min(since_noted_s, most_added_s)
     return absence.gone_s + added_s
 

@@ -37,7 +37,7 @@ class Naming:
     now_s: float = 0.0  # by the monotonic clock
 
     @property
-    def sentence(self) -> str:
+    def message(self) -> str:
         """What everybody has to hear; "" where the name is right."""
         return f"the Swarm calls this node {self.wrong_name}" if self.wrong_name else ""
 
@@ -57,7 +57,7 @@ def observe(host: Host) -> Naming:
         name = _name_in_swarm(host)
     if name == host.network.hostname():
         name = ""
-    return Naming(name, host.files.read(paths.MISNAMED), host.clock.monotonic())
+    return Naming(name, host.files.read(paths.HOSTNAME_MISMATCH), host.clock.monotonic())
 
 
 def _name_in_swarm(host: Host) -> str | None:
@@ -76,18 +76,18 @@ def _name_in_swarm(host: Host) -> str | None:
 def correct(naming: Naming) -> tuple[Change, ...]:
     """Return what notes a wrong name, and has the Engine restarted once that has lasted."""
     if naming.wrong_name == "" and naming.note is not None:
-        return (RemoveFile(paths.MISNAMED),)
+        return (RemoveFile(paths.HOSTNAME_MISMATCH),)
     if not naming.is_watched:
         return ()
     now_s = naming.now_s
     note = f"{now_s:.0f} {naming.wrong_name}"
     since_s = noted_s(naming.note)
     if since_s is None or naming.noted_name != naming.wrong_name:
-        return (WriteFile(paths.MISNAMED, note, 0o600),)
+        return (WriteFile(paths.HOSTNAME_MISMATCH, note, 0o600),)
     if now_s - since_s < MISNAMED_S:
         return ()
     restart = Pending("restart", now_s)
     return (
-        WriteFile(paths.RESTART_PENDING, restart.dump(), 0o600),
-        WriteFile(paths.MISNAMED, f"{note}{_RESTARTED}", 0o600),
+        WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
+        WriteFile(paths.HOSTNAME_MISMATCH, f"{note}{_RESTARTED}", 0o600),
     )

@@ -37,10 +37,11 @@ from nodeagent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.converge.plan import Plan, block, change, done, wait
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import Secret
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import SwarmInfo, SwarmNode
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.config_rollback import restart_is_due
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.records.swarm_record import Keys, Record, record_text
@@ -60,7 +61,7 @@ _CURES = {
 }
 
 
-def diff(spec: Spec, state: NativeState) -> Plan:
+def diff(spec: NodeSpec, state: NativeState) -> Plan:
     """Be in the cluster's one Swarm, which the first server to claim it initialises."""
     swarm = state.swarm
     if swarm is None:
@@ -95,7 +96,8 @@ def _swarm_trouble(state: NativeState, swarm: SwarmInfo) -> Plan | None:
         problem = f"the Engine's Swarm state is {swarm.state}"
         if swarm.error:
             problem += f": {swarm.error}"
-        return block(problem, fix=_CURES[swarm.state])
+        code: ReasonCode = "swarm-locked" if swarm.state == "locked" else ""
+        return block(problem, fix=_CURES[swarm.state], code=code)
     if swarm.state == "pending" and not swarm.cluster_id:
         return change(LeaveSwarm("an earlier join to it never finished"))
     return None
@@ -105,7 +107,7 @@ def _swarm_trouble(state: NativeState, swarm: SwarmInfo) -> Plan | None:
 
 
 def _before_publication(
-    spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record | None
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record | None
 ) -> Plan:
     """The cluster has no Swarm yet: leave no other one for it, and have a server make it."""
     if swarm.state == "pending":
@@ -122,7 +124,7 @@ def _before_publication(
     return wait("a server to initialise the cluster's Swarm")
 
 
-def _is_of_this_cluster(spec: Spec, state: NativeState, swarm: SwarmInfo) -> bool:
+def _is_of_this_cluster(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> bool:
     """Whether an agent of this cluster made this Engine's Swarm, which Consul does not know.
 
     A server records one that is in use again: all servers have lost Consul's data. A worker can
@@ -133,7 +135,9 @@ def _is_of_this_cluster(spec: Spec, state: NativeState, swarm: SwarmInfo) -> boo
     return _is_left_over(spec, state, swarm)
 
 
-def _initialise(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record | None) -> Plan:
+def _initialise(
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record | None
+) -> Plan:
     """Take the record forward by one phase, if it is this server's turn."""
     if record is None:
         return _claim(spec, state, 0, "claim the cluster's one swarm init")
@@ -158,7 +162,7 @@ def _initialise(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record
     return change(_publish(spec, state, swarm, record))
 
 
-def _make_swarm(spec: Spec, state: NativeState, session: str) -> Plan:
+def _make_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
     """Have this Engine initialise the Swarm; `session` is the one of the intent."""
     swarm_init = InitSwarm(
         address=state.address,
@@ -169,14 +173,14 @@ def _make_swarm(spec: Spec, state: NativeState, session: str) -> Plan:
     return change(swarm_init)
 
 
-def _claim(spec: Spec, state: NativeState, seen_index: int, reason: str) -> Plan:
+def _claim(spec: NodeSpec, state: NativeState, seen_index: int, reason: str) -> Plan:
     """Write the intent to initialise the Swarm, under a new session."""
     key = Keys.of(spec).state
     intent = record_text("intent", state.node)
     return change(TakeLock(key, intent, seen_index, reason))
 
 
-def _publish(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record) -> PublishSwarm:
+def _publish(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> PublishSwarm:
     """Make this Engine's Swarm the cluster's."""
     keys = Keys.of(spec)
     return PublishSwarm(
@@ -191,7 +195,7 @@ def _publish(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record) -
 # -- once it is published
 
 
-def _be_member(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
+def _be_member(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
     """Be in the recorded Swarm, and in no other."""
     if swarm.state == "inactive":
         return _join(spec, state, record)
@@ -218,7 +222,7 @@ def _be_member(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record)
     return done(f"{role} in Swarm {record.swarm_id}")
 
 
-def _wait_for_managers(spec: Spec, state: NativeState, swarm: SwarmInfo) -> Plan:
+def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
     """The Engine waits for managers that may have removed it; only the servers can tell.
 
     A manager does not ask: it leaves its Swarm only when its owner gives that up (`recover`).
@@ -233,7 +237,7 @@ def _wait_for_managers(spec: Spec, state: NativeState, swarm: SwarmInfo) -> Plan
     return wait(awaited)
 
 
-def _in_another_swarm(spec: Spec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
+def _in_another_swarm(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
     """This Engine's Swarm is not the recorded one: decide which of the two is to stay."""
     if _is_left_over(spec, state, swarm):
         return change(LeaveSwarm(_LEFT_OVER))
@@ -248,7 +252,7 @@ def _in_another_swarm(spec: Spec, state: NativeState, swarm: SwarmInfo, record: 
     return _refuse_other_swarm(swarm, own_swarm)
 
 
-def _in_other_role(spec: Spec, state: NativeState, swarm: SwarmInfo) -> Plan:
+def _in_other_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
     """Have another server make this one a manager (step `members`); a worker may not be one."""
     if not spec.is_server:
         return block(
@@ -264,7 +268,7 @@ def _in_other_role(spec: Spec, state: NativeState, swarm: SwarmInfo) -> Plan:
     return wait("another server to make this node a manager of the Swarm")
 
 
-def _clean_up(spec: Spec, state: NativeState, record: Record) -> Plan | None:
+def _clean_up(spec: NodeSpec, state: NativeState, record: Record) -> Plan | None:
     """Remove what this node was in the Swarm before, and free its locks; None when all is done."""
     if state.former:  # before another one joins: a former manager counts in the quorum
         changes: list[Change] = []
@@ -292,7 +296,7 @@ def _drop(former: SwarmNode) -> Change:
 # -- joining
 
 
-def _join(spec: Spec, state: NativeState, record: Record) -> Plan:
+def _join(spec: NodeSpec, state: NativeState, record: Record) -> Plan:
     if spec.is_server:
         return _join_as_manager(spec, state, record)
     managers = _managers_to_join(state)
@@ -307,7 +311,7 @@ def _join(spec: Spec, state: NativeState, record: Record) -> Plan:
     return change(join)
 
 
-def _join_as_manager(spec: Spec, state: NativeState, record: Record) -> Plan:
+def _join_as_manager(spec: NodeSpec, state: NativeState, record: Record) -> Plan:
     keys = Keys.of(spec)
     token = state.entries.get(keys.manager_token)
     if token is None:
@@ -349,7 +353,7 @@ def _manager_at(address: str) -> str:
     return f"{address}:{paths.SWARM_MANAGER_PORT}"
 
 
-def _join_session(spec: Spec, state: NativeState, at_once: int = 1) -> str | Plan:
+def _join_session(spec: NodeSpec, state: NativeState, at_once: int = 1) -> str | Plan:
     """Return the session with which this node holds a join lock, or how to get one.
 
     `at_once` is how many servers may hold one now.
@@ -366,7 +370,7 @@ def _join_session(spec: Spec, state: NativeState, at_once: int = 1) -> str | Pla
     return change(TakeLock(key, state.node, locks[key].index, reason))
 
 
-def _move(spec: Spec, state: NativeState, swarm: SwarmInfo) -> Plan:
+def _move(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
     """This machine has another address than its Engine gives the others: leave, then join again.
 
     Nothing can tell a manager's Engine its new address (docs/decisions/0014). Its old entry stays
@@ -410,12 +414,12 @@ def _name_silent(state: NativeState, managers: Sequence[str]) -> str:
 # -- other Swarms
 
 
-def _is_made_by_cluster(spec: Spec, swarm: SwarmInfo) -> bool:
+def _is_made_by_cluster(spec: NodeSpec, swarm: SwarmInfo) -> bool:
     """Whether an agent of this cluster initialised this Swarm; only its managers know."""
     return swarm.labels.get(CLUSTER_LABEL) == spec.cluster
 
 
-def _is_left_over(spec: Spec, state: NativeState, swarm: SwarmInfo) -> bool:
+def _is_left_over(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> bool:
     """Whether an agent of this cluster made this Engine's Swarm, and nobody uses it."""
     return _is_made_by_cluster(spec, swarm) and state.is_bare
 

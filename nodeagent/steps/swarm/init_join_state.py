@@ -25,7 +25,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.records.backup_records import Restored
@@ -68,7 +68,7 @@ class NativeState:
         """Return a key of Consul's KV; ABSENT if it is not there."""
         return self.entries.get(key, ABSENT)
 
-    def own_join_lock(self, spec: Spec) -> str:
+    def own_join_lock(self, spec: NodeSpec) -> str:
         """Return the key of the join lock that this node holds; "" for none."""
         locks = Keys.of(spec).join_locks
         return next((key for key in locks if self.entry(key).held_by(self.node)), "")
@@ -97,7 +97,7 @@ class NativeState:
         return self.swarm.is_manager and self.swarm.state == "active"
 
 
-def observe(spec: Spec, host: Host, engine: EngineInfo | None) -> NativeState:
+def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeState:
     """Look at this node's membership; `engine` is None when the Engine does not answer."""
     swarm = engine.swarm if engine else None
     readable_keys = "swarm/" if spec.is_server else "worker/"
@@ -142,7 +142,7 @@ def _is_bare(host: Host, swarm: SwarmInfo | None) -> bool:
     return swarm.nodes == 1 and host.engine.swarm_is_bare()
 
 
-def _with_standing(spec: Spec, host: Host, state: NativeState) -> NativeState:
+def _with_standing(spec: NodeSpec, host: Host, state: NativeState) -> NativeState:
     """Read what the servers say of an Engine that cannot ask the managers itself."""
     key = saved_labels.standing_key(spec, state.node)
     entries = host.consul.get(key)
@@ -160,7 +160,7 @@ def _with_answering_managers(host: Host, state: NativeState) -> NativeState:
 
 
 def _with_former_entries(
-    spec: Spec, host: Host, state: NativeState, swarm: SwarmInfo
+    spec: NodeSpec, host: Host, state: NativeState, swarm: SwarmInfo
 ) -> NativeState:
     """Add what this manager was before it joined again, and whether it was leaving then."""
     registered = dict(host.consul.registrations(NODE_SERVICE))
@@ -188,7 +188,7 @@ def _machine_id(host: Host, node: str) -> str:
     return machine_ids.get(node, "")
 
 
-def _is_in_another_swarm(spec: Spec, state: NativeState, swarm: SwarmInfo) -> bool:
+def _is_in_another_swarm(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> bool:
     """Whether this server manages a Swarm with a leader that is not the recorded one."""
     if not spec.is_server or not state.is_managing:
         return False
@@ -199,7 +199,7 @@ def _is_in_another_swarm(spec: Spec, state: NativeState, swarm: SwarmInfo) -> bo
     return record != "" and swarm.cluster_id not in record
 
 
-def _is_swarm_of_most_servers(spec: Spec, host: Host) -> bool:
+def _is_swarm_of_most_servers(spec: NodeSpec, host: Host) -> bool:
     """Whether a majority of the cluster's servers are managers of this Engine's Swarm.
 
     Then the recorded Swarm has lost its quorum for good: an Engine is in one Swarm only.

@@ -43,7 +43,7 @@ from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import NODE_SERVICE, SwarmNode
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
 from nodeagent.steps.node.adoption import ADOPTED
 from nodeagent.steps.node.identity import NODE_NAME
@@ -68,7 +68,7 @@ from nodeagent.steps.swarm.members_state import (
 )
 
 
-def observe(spec: Spec, host: Host) -> MembersState | None:
+def observe(spec: NodeSpec, host: Host) -> MembersState | None:
     """Return None on a worker; little more than whose turn it is on a server that does not act."""
     if not spec.is_server:
         return None
@@ -83,7 +83,7 @@ def observe(spec: Spec, host: Host) -> MembersState | None:
         state = replace(state, token_holders=frozenset(map(acl.holder, tokens)))
     state = replace(
         state,
-        unheard=host.files.read(paths.UNHEARD),
+        unheard=host.files.read(paths.STALE_NODE_STATUS),
         monotonic_s=host.clock.monotonic(),
     )
     if state.acting != state.node:
@@ -91,7 +91,9 @@ def observe(spec: Spec, host: Host) -> MembersState | None:
     return _observe_as_acting(spec, host, state, is_classic=is_classic)
 
 
-def observe_nodes(spec: Spec, host: Host, state: MembersState, *, is_classic: bool) -> MembersState:
+def observe_nodes(
+    spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
+) -> MembersState:
     """Add what the nodes have registered, the cluster's record and the Swarm's list of nodes."""
     return replace(
         state,
@@ -101,7 +103,7 @@ def observe_nodes(spec: Spec, host: Host, state: MembersState, *, is_classic: bo
     )
 
 
-def observe_as_able(spec: Spec, host: Host) -> MembersState | None:
+def observe_as_able(spec: NodeSpec, host: Host) -> MembersState | None:
     """Return the native Swarm's cluster on one server, and None on all other nodes.
 
     It is chosen as the acting one is, but among those of a release that drains and gives labels.
@@ -140,7 +142,7 @@ def observe_servers(host: Host, but: Collection[str] = ()) -> MembersState:
 
 
 def _observe_as_acting(
-    spec: Spec, host: Host, state: MembersState, *, is_classic: bool
+    spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
 ) -> MembersState:
     join_tokens = () if is_classic else host.engine.swarm_tokens()
     state = replace(
@@ -168,7 +170,7 @@ def _observe_as_acting(
     )
 
 
-def _tasks_of_leavers(spec: Spec, host: Host, state: MembersState) -> dict[str, int]:
+def _tasks_of_leavers(spec: NodeSpec, host: Host, state: MembersState) -> dict[str, int]:
     """Count the tasks that are left on nodes which ask to be drained, by their ids in the Swarm."""
     listed_ids = {entry.id for entry in state.swarm}
     tasks = {}
@@ -179,7 +181,7 @@ def _tasks_of_leavers(spec: Spec, host: Host, state: MembersState) -> dict[str, 
     return tasks
 
 
-def _failed_outsiders(spec: Spec, host: Host, state: MembersState) -> tuple[str, ...]:
+def _failed_outsiders(spec: NodeSpec, host: Host, state: MembersState) -> tuple[str, ...]:
     """Return the failed members of the gossip pool that are no nodes of the cluster.
 
     Gossip brings a removed node back if another has not heard of its end yet, and Consul then lists
@@ -197,7 +199,7 @@ def _failed_outsiders(spec: Spec, host: Host, state: MembersState) -> tuple[str,
     return tuple(names)
 
 
-def _evidence(spec: Spec, host: Host, node: str) -> str:
+def _evidence(spec: NodeSpec, host: Host, node: str) -> str:
     """Ask the provider whether it still has a machine; return its objection to removing it, or "".
 
     The owner's program (`reaper.evidence`) succeeds when the machine is gone for good.
@@ -212,7 +214,7 @@ def _evidence(spec: Spec, host: Host, node: str) -> str:
     return ""
 
 
-def diff(spec: Spec, state: MembersState | None) -> Plan:
+def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
     if state is None:
         return done("the servers manage the members")
     if not state.has_vote:  # whoever replaces one server after another waits for this
@@ -244,7 +246,7 @@ def diff(spec: Spec, state: MembersState | None) -> Plan:
     return done(summary, is_pending=_is_pending(spec, state), notice=orphaned_workers.notice(state))
 
 
-def _summary(spec: Spec, state: MembersState) -> str:
+def _summary(spec: NodeSpec, state: MembersState) -> str:
     sentences = [*absence.summaries(spec, state)]
     for leaver in departures(spec, state):
         if leaver.is_to_be_drained:
@@ -256,7 +258,7 @@ def _summary(spec: Spec, state: MembersState) -> str:
     return f"nodes: {len(nodes)}, and none is gone"
 
 
-def _is_pending(spec: Spec, state: MembersState) -> bool:
+def _is_pending(spec: NodeSpec, state: MembersState) -> bool:
     """Whether something here is about to change, so that it is worth looking again soon."""
     for leaver in departures(spec, state):
         if leaver.is_to_be_drained:
@@ -269,7 +271,7 @@ def _is_pending(spec: Spec, state: MembersState) -> bool:
 # -- nodes that leave on purpose
 
 
-def _drain_leavers(spec: Spec, state: MembersState) -> Iterator[Change]:
+def _drain_leavers(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Drain a node that asks for it, and tell it when no task is left."""
     keys = Keys(spec.key_prefix)
     for leaver in departures(spec, state):
@@ -295,7 +297,7 @@ def _drain_leavers(spec: Spec, state: MembersState) -> Iterator[Change]:
 # -- nodes that are removed
 
 
-def _nodes_to_remove(spec: Spec, state: MembersState) -> Iterator[str]:
+def _nodes_to_remove(spec: NodeSpec, state: MembersState) -> Iterator[str]:
     """Yield who left on purpose, and who was gone for long enough without an objection."""
     for leaver in departures(spec, state):
         if leaver.has_left and state.is_gone(leaver.node):
@@ -307,7 +309,7 @@ def _nodes_to_remove(spec: Spec, state: MembersState) -> Iterator[str]:
             yield node
 
 
-def _remove_node(spec: Spec, state: MembersState, node: str) -> list[Change]:
+def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]:
     """Return what takes a node out of the cluster.
 
     A manager is demoted first, and the rest follows in a later round: the Swarm refuses to remove a
@@ -353,7 +355,7 @@ def _demote(manager: SwarmNode) -> Change:
 # -- what is out of date
 
 
-def _publish_new_join_tokens(spec: Spec, state: MembersState) -> Iterator[Change]:
+def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Publish the Swarm's join tokens again where the published ones are void or gone."""
     keys = swarm_record.Keys.of(spec)
     record = state.entry(keys.state)
@@ -384,7 +386,7 @@ def _deregister_replaced(state: MembersState) -> Iterator[Change]:
             yield DeregisterFormer(member.name)
 
 
-def _restore_places(spec: Spec, state: MembersState) -> Iterator[Change]:
+def _restore_places(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Keep each node's labels and availability, and tell nodes that the Swarm has removed them."""
     if not state.swarm:
         return
@@ -430,7 +432,7 @@ def _remove_old_entries(state: MembersState) -> Iterator[Change]:
                 yield _demote(entry)
 
 
-def _demote_dead_managers(spec: Spec, state: MembersState) -> Iterator[Change]:
+def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Demote dead managers in whose place others came, without waiting for their grace period.
 
     Else three servers that are replaced in one day under new names leave a majority of dead ones.
@@ -457,7 +459,7 @@ def _demote_dead_managers(spec: Spec, state: MembersState) -> Iterator[Change]:
 # -- workers that became servers
 
 
-def _promote_server(spec: Spec, state: MembersState) -> Iterator[Change]:
+def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Make a new server a manager.
 
     One at a time, and only while every ready manager is in touch with the others: each promotion
@@ -475,7 +477,7 @@ def _promote_server(spec: Spec, state: MembersState) -> Iterator[Change]:
             return
 
 
-def _is_new_server(spec: Spec, state: MembersState, entry: SwarmNode) -> bool:
+def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> bool:
     """Whether this worker's entry belongs to a server of the cluster that is not about to leave.
 
     Keys that only servers can write decide, not what any worker's root can register.

@@ -13,11 +13,17 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, RestartContainer, RestartUnit, RunBeside, WriteFile
+from nodeagent.converge.changes import (
+    Change,
+    RestartContainer,
+    RestartUnit,
+    StartTransientUnit,
+    WriteFile,
+)
 from nodeagent.converge.plan import Plan, change, wait
 from nodeagent.machine.model import ABSENT, Entries, SwarmInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.consul_config import CONTAINER
 from nodeagent.steps.engine.config_rollback import restart_is_due
 from nodeagent.steps.records.backup_records import Restored
@@ -42,7 +48,7 @@ class Estrangement:
 
 
 def observe(
-    spec: Spec, host: Host, swarm: SwarmInfo, entries: Entries, managers: Mapping[str, bool]
+    spec: NodeSpec, host: Host, swarm: SwarmInfo, entries: Entries, managers: Mapping[str, bool]
 ) -> Estrangement | None:
     """`managers` are those in Consul's catalogue by ip:port, and whether they answer."""
     restored = Restored.parse(entries.get(Keys(spec.key_prefix).restored, ABSENT).value)
@@ -63,7 +69,7 @@ def observe(
 
 
 def restore_with_old_keys(
-    spec: Spec, host: Host, swarm: SwarmInfo, entries: Entries, *, is_estranged: bool
+    spec: NodeSpec, host: Host, swarm: SwarmInfo, entries: Entries, *, is_estranged: bool
 ) -> Restored | None:
     """Return the restore, if it may have set this Engine's keys back by more than one rotation.
 
@@ -89,7 +95,7 @@ def _addresses(places: Collection[str]) -> tuple[str, ...]:
     return tuple(place.rpartition(":")[0] for place in places)
 
 
-def diff(spec: Spec, state: Estrangement) -> Plan:
+def diff(spec: NodeSpec, state: Estrangement) -> Plan:
     if state.is_redirected:
         return wait(f"the Engine to reach the restored Swarm at {state.manager}")
     # The new servers never had the lost nodes in their gossip, and so cannot take them out of it.
@@ -100,7 +106,7 @@ def diff(spec: Spec, state: Estrangement) -> Plan:
     return change(_redirect(state), restart)
 
 
-def _redirect(state: Estrangement) -> RunBeside:
+def _redirect(state: Estrangement) -> StartTransientUnit:
     """Return a unit that has the rules while it lasts: systemd removes them however it ends."""
     ports = ((state.former, paths.SWARM_MANAGER_PORT), (state.silent, paths.ENGINE_GOSSIP_PORT))
     properties = []
@@ -110,7 +116,7 @@ def _redirect(state: Estrangement) -> RunBeside:
             rule += f" -m comment --comment nodeagent -j DNAT --to-destination {state.manager}"
             properties.append(f"ExecStartPre=iptables -w -t nat -I {rule}")
             properties.append(f"ExecStopPost=-iptables -w -t nat -D {rule}")
-    return RunBeside(
+    return StartTransientUnit(
         paths.REDIRECT_UNIT,
         f"redirect the Engine from its former managers to {state.manager}",
         ("sleep", str(REDIRECTED_S)),

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from nodeagent.errors import Secret
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmNode, Token
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.node.identity import NODE_NAME
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.node_traits import Traits
@@ -130,17 +130,17 @@ def names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
     return sorted(valid_names)
 
 
-def node_names(spec: Spec, state: MembersState) -> list[str]:
+def node_names(spec: NodeSpec, state: MembersState) -> list[str]:
     return names(spec, state.registered, state.entries)
 
 
-def is_disposable(spec: Spec, state: MembersState, node: str) -> bool:
+def is_disposable(spec: NodeSpec, state: MembersState, node: str) -> bool:
     """Whether a node says that it is one of a group of workers that come and go."""
     traits = Traits.parse(state.entry(Keys(spec.key_prefix).traits(node)).value)
     return traits is not None and traits.is_disposable and node not in state.voters
 
 
-def departures(spec: Spec, state: MembersState) -> Iterator[Departure]:
+def departures(spec: NodeSpec, state: MembersState) -> Iterator[Departure]:
     keys = Keys(spec.key_prefix)
     for node in node_names(spec, state):
         notice = state.entry(keys.leaving(node))

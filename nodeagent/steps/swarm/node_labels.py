@@ -22,7 +22,7 @@ from nodeagent.converge.swarm_changes import SetSwarmNode
 from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Entries, SwarmNode
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.node_traits import Traits
 from nodeagent.steps.swarm import manage_members
@@ -41,13 +41,13 @@ class LabelsState:
     cluster: MembersState | None = None
 
 
-def traits_of(spec: Spec) -> Traits:
+def traits_of(spec: NodeSpec) -> Traits:
     return Traits(dict(spec.labels or {}), spec.is_disposable)
 
 
-def observe(spec: Spec, host: Host) -> LabelsState:
+def observe(spec: NodeSpec, host: Host) -> LabelsState:
     node = host.network.hostname()
-    has_told = host.files.exists(paths.TRAITS_TOLD)
+    has_told = host.files.exists(paths.TRAITS_PUBLISHED)
     entries: Entries = {}
     if has_told or traits_of(spec) != Traits():
         keys = Keys(spec.key_prefix)
@@ -55,7 +55,7 @@ def observe(spec: Spec, host: Host) -> LabelsState:
     return LabelsState(node, has_told, entries, manage_members.observe_as_able(spec, host))
 
 
-def diff(spec: Spec, state: LabelsState) -> Plan:
+def diff(spec: NodeSpec, state: LabelsState) -> Plan:
     changes = list(_tell(spec, state))
     if state.cluster is not None:
         changes += _give_all(spec, state.cluster)
@@ -68,22 +68,22 @@ def diff(spec: Spec, state: LabelsState) -> Plan:
     return done(f"asked for {', '.join(pairs)}" if pairs else "the spec has no labels")
 
 
-def _tell(spec: Spec, state: LabelsState) -> Iterator[Change]:
+def _tell(spec: NodeSpec, state: LabelsState) -> Iterator[Change]:
     traits = traits_of(spec)
     is_plain = traits == Traits()
     if is_plain and not state.has_told:
         return
     if not state.has_told:
-        yield WriteFile(paths.TRAITS_TOLD, "", 0o600)
+        yield WriteFile(paths.TRAITS_PUBLISHED, "", 0o600)
     key = Keys(spec.key_prefix).traits(state.node)
     told = state.entries.get(key, ABSENT)
     if told.value != traits.dump():
         yield UpdateRecord(key, traits.dump(), told.index, "tell the servers what this node is")
     elif is_plain and not state.entries.keys() - {key}:
-        yield RemoveFile(paths.TRAITS_TOLD)
+        yield RemoveFile(paths.TRAITS_PUBLISHED)
 
 
-def _give_all(spec: Spec, cluster: MembersState) -> Iterator[Change]:
+def _give_all(spec: NodeSpec, cluster: MembersState) -> Iterator[Change]:
     keys = Keys(spec.key_prefix)
     for node in cluster.registered:
         traits = Traits.parse(cluster.entry(keys.traits(node)).value)
@@ -113,7 +113,7 @@ def _given(entry: SwarmNode) -> dict[str, str]:
     return {name: value for name, value in given if entry.labels.get(name) == value}
 
 
-def _refusals(spec: Spec, entry: SwarmNode, wanted: Mapping[str, str]) -> dict[str, str]:
+def _refusals(spec: NodeSpec, entry: SwarmNode, wanted: Mapping[str, str]) -> dict[str, str]:
     """Return why a node does not get a label, by its name."""
     refusals = {}
     given = _given(entry)

@@ -18,7 +18,7 @@ from nodeagent.steps.swarm import swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState
 
 ASK_AGAIN = f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then asks for a new token
-MOST_NAMES = 5  # in one sentence
+MAX_NAMES = 5  # in one sentence
 
 
 def notice(state: MembersState) -> str:
@@ -26,9 +26,9 @@ def notice(state: MembersState) -> str:
     workers = _forgotten_workers(state)
     if not workers:
         return ""
-    names = ", ".join(workers[:MOST_NAMES])
-    if len(workers) > MOST_NAMES:
-        names += f" and {len(workers) - MOST_NAMES} more"
+    names = ", ".join(workers[:MAX_NAMES])
+    if len(workers) > MAX_NAMES:
+        names += f" and {len(workers) - MAX_NAMES} more"
     return (
         f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or on "
         f"each of them: {ASK_AGAIN}"

@@ -24,7 +24,7 @@ from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import address_of, interface_of
 from nodeagent.spec.engine_options import DRIVER_MTU
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm.swarm_nodes import Registrations
 
@@ -58,14 +58,14 @@ class Mtus:
         return min(self.own, self.cluster)
 
 
-def observe(spec: Spec, host: Host) -> Mtus:
+def observe(spec: NodeSpec, host: Host) -> Mtus:
     name = interface_of(address_of(spec, host), host.network.interfaces())
     return Mtus(
         interface=parse(host.files.read(Path("/sys/class/net", name, "mtu"))),
         own=of_node(host),
         cluster=parse(host.files.read(paths.CLUSTER_MTU)),
         is_new=not host.files.exists(paths.SWARM_MODE),
-        doubt=host.files.read(paths.MTU_DOUBT),
+        doubt=host.files.read(paths.MTU_MISMATCH),
         now_s=host.clock.monotonic(),
     )
 
@@ -77,16 +77,18 @@ def of_node(host: Host) -> int:
 def follow_interface(mtus: Mtus) -> Change | None:
     """Go by the interface's MTU: at once on a new node, and else once it has lasted."""
     if mtus.interface == mtus.own:
-        return None if mtus.doubt is None else RemoveFile(paths.MTU_DOUBT)
+        return None if mtus.doubt is None else RemoveFile(paths.MTU_MISMATCH)
     since_s = noted_s(mtus.doubt)
     if mtus.is_new or (since_s is not None and mtus.now_s - since_s >= LASTS_S):
         return WriteFile(paths.OWN_MTU, f"{mtus.interface}\n", 0o600)
     if since_s is None:
-        return WriteFile(paths.MTU_DOUBT, f"{mtus.now_s:.0f}", 0o600)
+        return WriteFile(paths.MTU_MISMATCH, f"{mtus.now_s:.0f}", 0o600)
     return None
 
 
-def record_smallest(spec: Spec, registered: Registrations, entries: Entries) -> Iterator[Change]:
+def record_smallest(
+    spec: NodeSpec, registered: Registrations, entries: Entries
+) -> Iterator[Change]:
     key = Keys(spec.key_prefix).mtu
     entry = entries.get(key, ABSENT)
     told = [(parse(service.meta.get("mtu")), node) for node, service in registered.items()]

@@ -24,7 +24,7 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
 from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.records.drain_records import HOLD_LABEL, owners_availability
 from nodeagent.steps.swarm import swarm_nodes
@@ -72,12 +72,12 @@ class Place:
         return not self.labels and self.availability == "active"
 
 
-def key(spec: Spec, node: str) -> str:
+def key(spec: NodeSpec, node: str) -> str:
     """Where it stands in Consul's KV. Workers cannot write there: labels decide what they get."""
     return f"{spec.key_prefix}swarm/places/{node}"
 
 
-def record(spec: Spec, node: str, place: Place, entries: Entries) -> Change:
+def record(spec: NodeSpec, node: str, place: Place, entries: Entries) -> Change:
     """Write down a node's place, unless somebody has written since `entries` were read."""
     record_key = key(spec, node)
     last_read = entries.get(record_key, ABSENT)
@@ -90,7 +90,7 @@ def record(spec: Spec, node: str, place: Place, entries: Entries) -> Change:
 
 
 def follow(
-    spec: Spec,
+    spec: NodeSpec,
     entries: Entries,
     own: SwarmNode,
     machine: str,
@@ -137,7 +137,7 @@ def follow(
         yield record(spec, node, restored, entries)
 
 
-def keep(spec: Spec, entries: Entries, former: SwarmNode, machine: str) -> Iterator[Change]:
+def keep(spec: NodeSpec, entries: Entries, former: SwarmNode, machine: str) -> Iterator[Change]:
     """Write down what an entry of the Swarm has before it is removed, unless that is known."""
     if former.id in _ids_left_on_purpose(spec, entries, former.name):
         return
@@ -152,12 +152,12 @@ def keep(spec: Spec, entries: Entries, former: SwarmNode, machine: str) -> Itera
             yield record(spec, former.name, last, entries)
 
 
-def _recorded(spec: Spec, entries: Entries, node: str) -> Place | None:
+def _recorded(spec: NodeSpec, entries: Entries, node: str) -> Place | None:
     entry = entries.get(key(spec, node), ABSENT)
     return Place.parse(entry)
 
 
-def _ids_left_on_purpose(spec: Spec, entries: Entries, node: str) -> list[str]:
+def _ids_left_on_purpose(spec: NodeSpec, entries: Entries, node: str) -> list[str]:
     """Return the ids in the Swarm that a node gives up, or has given up, by `nodeagent leave`.
 
     The value is `STATE ID…`; no id is called like a state.
@@ -192,7 +192,7 @@ def _previous(recorded: Place | None, machine: str, former: Sequence[SwarmNode])
 # -- whom the Swarm has removed
 
 
-def standing_key(spec: Spec, node: str) -> str:
+def standing_key(spec: NodeSpec, node: str) -> str:
     """Where a node asks whether the Swarm still lists its Engine, and has the answer.
 
     `asked ID`, and then `removed ID …`; there is no answer while it is listed.
@@ -206,7 +206,7 @@ def is_removed(standing: Entry, id_: str) -> bool:
     return words[:1] == ["removed"] and id_ in words[1:]
 
 
-def ask(spec: Spec, node: str, standing: Entry, id_: str) -> Change | None:
+def ask(spec: NodeSpec, node: str, standing: Entry, id_: str) -> Change | None:
     """Ask the servers whether the Swarm lists this id; None where that has been done."""
     question = f"asked {id_}"
     if standing.value == question:
@@ -217,7 +217,7 @@ def ask(spec: Spec, node: str, standing: Entry, id_: str) -> Change | None:
 
 
 def answer(
-    spec: Spec, entries: Entries, node: str, registered: str, listed: Collection[str]
+    spec: NodeSpec, entries: Entries, node: str, registered: str, listed: Collection[str]
 ) -> Change | None:
     """Tell a node which of its ids the Swarm has removed; None for nothing new.
 

@@ -31,7 +31,7 @@ def reconnect(state: MembersState) -> Iterator[Change]:
             return
         for address, reason in reasons.items():
             yield CutConnections(address, paths.SWARM_MANAGER_PORT, reason)
-    yield WriteFile(paths.UNHEARD, f"{state.monotonic_s:.0f} {names}", 0o600)
+    yield WriteFile(paths.STALE_NODE_STATUS, f"{state.monotonic_s:.0f} {names}", 0o600)
 
 
 def _unheard(state: MembersState) -> Iterator[tuple[str, str]]:

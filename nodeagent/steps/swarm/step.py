@@ -17,7 +17,7 @@ from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.plan import Plan, Step, block, change, wait
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.classic.membership import MembershipState
 from nodeagent.steps.swarm import init_join, init_join_state, mode
@@ -35,7 +35,7 @@ class SwarmState:
     containers: tuple[str, ...] = ()  # left over on a node whose Swarm was classic before
 
 
-def observe(spec: Spec, host: Host) -> SwarmState:
+def observe(spec: NodeSpec, host: Host) -> SwarmState:
     engine = host.engine.info()
     chosen = mode.decide(spec, host, engine)
     key = mode.agreed_key(spec)
@@ -59,7 +59,7 @@ def _left_over_containers(host: Host, chosen: Mode) -> tuple[str, ...]:
     return tuple(containers)
 
 
-def diff(spec: Spec, state: SwarmState) -> Plan:
+def diff(spec: NodeSpec, state: SwarmState) -> Plan:
     if state.containers:
         removals = [RemoveContainer(name) for name in state.containers]
         return change(*removals)
@@ -80,7 +80,7 @@ def diff(spec: Spec, state: SwarmState) -> Plan:
     return membership.diff(spec, state.part)
 
 
-def _agree(spec: Spec, state: SwarmState) -> Plan | None:
+def _agree(spec: NodeSpec, state: SwarmState) -> Plan | None:
     """Return what is to be done until the cluster's kind and this node's are the same."""
     chosen = state.mode
     if state.agreed is None:
@@ -93,7 +93,7 @@ def _agree(spec: Spec, state: SwarmState) -> Plan | None:
     return _explain_difference(spec, chosen, agreed)
 
 
-def _record_kind(spec: Spec, kind: Kind) -> Plan | None:
+def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
     """Have a server record the cluster's kind; a node in a native Swarm need not wait for it."""
     if spec.is_server:
         key = mode.agreed_key(spec)
@@ -104,7 +104,7 @@ def _record_kind(spec: Spec, kind: Kind) -> Plan | None:
     return None
 
 
-def _explain_difference(spec: Spec, chosen: Mode, agreed: str) -> Plan:
+def _explain_difference(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
     key = mode.agreed_key(spec)
     forget_agreed = f"nodeagent consul kv delete {key}"
     if agreed not in ("classic", "native"):
@@ -121,5 +121,9 @@ def _explain_difference(spec: Spec, chosen: Mode, agreed: str) -> Plan:
 
 
 STEP = Step(
-    "swarm", requires=("engine", "access", "signing", "guard", "ports"), observe=observe, diff=diff
+    "swarm",
+    requires=("engine", "access", "signing", "guard", "ports"),
+    observe=observe,
+    diff=diff,
+    is_in_status_line=True,
 )

@@ -30,13 +30,13 @@ DAMAGE = (
     f"rm -f {paths.CONSUL_CONFIG}",
     f"rm -f {paths.CONSUL_TOKENS}",
     f"systemctl stop {paths.DNS_UNIT}",
-    f"systemctl disable --now {paths.GUARD_UNIT}",
+    f"systemctl disable --now {paths.METADATA_BLOCK_UNIT}",
     "systemctl stop docker.socket docker.service",
     f"echo '{json.dumps(five.OWNERS)}' >{paths.DAEMON_JSON}",
 )
 # All of it, as before the agent's first run. What is the owner's stays.
 AS_INSTALLED = f"""
-systemctl disable --now {paths.DNS_UNIT} {paths.GUARD_UNIT} 2>/dev/null
+systemctl disable --now {paths.DNS_UNIT} {paths.METADATA_BLOCK_UNIT} 2>/dev/null
 rm -f {paths.DNS_ENVIRONMENT} {paths.SWARM_MODE}
 echo '{json.dumps(five.OWNERS)}' >{paths.DAEMON_JSON}
 """

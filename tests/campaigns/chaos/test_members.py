@@ -202,7 +202,7 @@ def test_an_engine_that_has_the_name_of_another_node_gets_its_own(nodes: Nodes) 
         wait_until(functools.partial(says, machine), 120, f"{machine.name} to notice it")
         assert not each_is_listed_once()
         # The agent has begun to count, and its patience is not what is tried here.
-        machine.sh(f"sed -i 's/^[0-9]*/0/' {paths.MISNAMED}")
+        machine.sh(f"sed -i 's/^[0-9]*/0/' {paths.HOSTNAME_MISMATCH}")
     wait_until(each_is_listed_once, TIMEOUT_S, "each node to have its own name")
     cluster.wait_ready(nodes.values(), TIMEOUT_S)
 

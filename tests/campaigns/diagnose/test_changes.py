@@ -168,7 +168,7 @@ def test_what_is_meant_is_a_note_that_is_always_shown(pair: list[Machine]) -> No
 def test_a_node_that_was_never_well_is_compared_with_a_sibling(pair: list[Machine]) -> None:
     server, worker = pair
     remember(worker)
-    server.sh("nodeagent picture", timeout_s=120)  # it passes the worker's sketch on
+    server.sh("nodeagent record-baseline", timeout_s=120)  # it passes the worker's sketch on
     file = cluster.cluster_file(server.lab, servers=1, join=[server.address])
     [new] = cluster.make(server.lab, file, {"worker-w2": "10.10.6.83"})
     new.write("/etc/apt/sources.list", worker.read("/etc/apt/sources.list"))
@@ -224,7 +224,7 @@ def test_each_kind_of_change_is_taken_back_by_its_commands(pair: list[Machine]) 
             for command in commands * 2:
                 worker.sh(command, check=False)
             assert worker.sh("nodeagent changes").count("\n") == 0, (kind, changes())
-    kept = worker.read(f"{paths.TAKEN_BACK}/etc/hosts.1")
+    kept = worker.read(f"{paths.REVERTED_FILES}/etc/hosts.1")
     assert kept == f"{worker.read('/etc/hosts')}10.10.9.9 a\n"
 
 

@@ -147,7 +147,7 @@ def examine(machine: Machine, damage: Damage, *, is_paused: bool) -> Outcome:
         kind=damage.kind,
         damage=str(damage),
         result=result,
-        sentence=verdict["verdict"]["sentence"],
+        message=verdict["verdict"]["sentence"],
         is_repaired=is_repaired,
         is_whole=is_whole,
     )
@@ -160,7 +160,7 @@ def lost(role: str, damage: Damage, error: Exception) -> Outcome:
         kind=damage.kind,
         damage=str(damage),
         result="wrong",
-        sentence=f"it did not get well again: {error}"[:300],
+        message=f"it did not get well again: {error}"[:300],
         is_repaired=False,
         is_whole=False,
     )
@@ -246,7 +246,7 @@ def test_outcomes_are_kept_and_counted_by_kind(tmp_path: Path) -> None:
         kind="file gone",
         damage="file gone: /x",
         result="named",
-        sentence="/x is not there",
+        message="/x is not there",
         is_repaired=True,
         is_whole=True,
     )

@@ -141,7 +141,7 @@ def examine(node: Node, damage: OwnersDamage, belongings: set[str]) -> OwnersOut
         kind=damage.kind,
         damage=str(damage),
         result="wrong",
-        sentence="",
+        message="",
         is_repaired=False,
         is_whole=True,
     )
@@ -151,10 +151,10 @@ def examine(node: Node, damage: OwnersDamage, belongings: set[str]) -> OwnersOut
     try:
         result, answer = look(node, damage)
     except (LabError, AssertionError, ValueError) as error:
-        return replace(outcome, sentence=f"diagnose has no answer: {error}"[:1000])
+        return replace(outcome, message=f"diagnose has no answer: {error}"[:1000])
     finding = first_finding(answer) if is_alarm(answer) else {}
     sentence = answer["verdict"]["sentence"]
-    outcome = replace(outcome, result=result, sentence=sentence, finding=finding)
+    outcome = replace(outcome, result=result, message=sentence, finding=finding)
     commands = [line for line in finding.get("fix", ()) if is_to_be_run(line)]
     if result == "mended" or not commands:
         return replace(outcome, is_repaired=result == "mended")
@@ -266,7 +266,7 @@ def test_a_damage_without_harm_is_counted_apart(tmp_path: Path) -> None:
         kind="apt",
         damage="apt: x",
         result="named",
-        sentence="x",
+        message="x",
         is_repaired=True,
         is_whole=True,
         finding={"fix": ["rm x"]},

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.features.overlay_fdb.timer import MEND
+from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.machine.versions import numbers
 from tests.lab import backups, cluster, sites
 from tests.lab.host import Waiting, wait_until
@@ -38,11 +38,11 @@ def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
 
 def test_a_process_runs_only_beside_an_engine_that_loses_rows(pair: Pair) -> None:
     assert pair.is_mending() == pair.is_needed
-    assert (MEND.purpose in pair.server.journal(paths.AGENT_UNIT)) == pair.is_needed
+    assert (REPAIR_FDB.purpose in pair.server.journal(paths.AGENT_UNIT)) == pair.is_needed
     pair.have_mended()
-    pid = pair.server.sh(f"systemctl show -P MainPID {MEND.unit}")
+    pid = pair.server.sh(f"systemctl show -P MainPID {REPAIR_FDB.unit}")
     assert f"pid={pid}," not in pair.server.sh("ss --listening --tcp --udp --unix --processes")
-    assert "the row" not in pair.server.journal(MEND.unit), "nothing was lost"
+    assert "the row" not in pair.server.journal(REPAIR_FDB.unit), "nothing was lost"
 
 
 def test_rows_that_were_deleted_are_back_within_seconds(pair: Pair) -> None:

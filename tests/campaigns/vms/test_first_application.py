@@ -102,8 +102,8 @@ def asking(lab: Lab, address: str) -> Iterator[Counter[str]]:
 
 def is_idle(server: Droplet) -> bool:
     """Whether the agent has compiled its program and taken the node's first picture."""
-    jobs = f"{paths.COMPILE_UNIT} {paths.PICTURE_UNIT}"
-    script = f"test -e {paths.PICTURES} && ! systemctl is-active --quiet {jobs} && echo idle"
+    jobs = f"{paths.COMPILE_UNIT} {paths.BASELINE_UNIT}"
+    script = f"test -e {paths.SNAPSHOTS} && ! systemctl is-active --quiet {jobs} && echo idle"
     return server.sh(script, check=False) == "idle"
 
 

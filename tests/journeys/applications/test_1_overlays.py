@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.features.overlay_fdb.timer import MEND
+from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.spec.engine_options import DRIVER_MTU
 from tests.lab import (
     backups,
@@ -30,7 +30,7 @@ def test_a_large_answer_crosses_a_network_with_a_small_mtu(
 @pytest.fixture
 def connected(server: Machine, worker: Machine) -> Iterator[overlay_rows.Pair]:
     yield overlay_rows.connect(server, worker)
-    server.sh(f"systemctl stop client {MEND.unit}; docker stack rm shop", check=False)
+    server.sh(f"systemctl stop client {REPAIR_FDB.unit}; docker stack rm shop", check=False)
     worker.sh("systemctl stop echo", check=False)
 
 

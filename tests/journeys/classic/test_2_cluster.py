@@ -113,7 +113,10 @@ def assert_only_the_engine_is_restarted(machine: Machine, command: str) -> None:
     machine.sh(command, timeout_s=300)
 
     def is_restarted() -> bool | Waiting:
-        is_due = machine.run("test", "-e", str(paths.RESTART_PENDING), check=False).returncode == 0
+        is_due = (
+            machine.run("test", "-e", str(paths.ENGINE_RESTART_PENDING), check=False).returncode
+            == 0
+        )
         is_new = engine_pid(machine) not in (engine, "0")
         return (is_new and not is_due) or Waiting(cluster.status(machine).get("sentence"))
 

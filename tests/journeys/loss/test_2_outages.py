@@ -50,7 +50,7 @@ def test_two_servers_lose_power(site: Site) -> None:
 
 def test_an_agent_that_is_killed_after_each_change_goes_on(site: Site) -> None:
     worker = site["worker1"]
-    units = f"{paths.AGENT_UNIT} {paths.CONSUL_UNIT} {paths.GUARD_UNIT}"
+    units = f"{paths.AGENT_UNIT} {paths.CONSUL_UNIT} {paths.METADATA_BLOCK_UNIT}"
     worker.sh(f"systemctl stop {units}; rm {paths.CONSUL_CONFIG}", timeout_s=60)
     cluster.drive(worker, "/srv/driver")
     since = f"@{time.time():.0f}"

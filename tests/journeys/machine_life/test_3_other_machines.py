@@ -53,7 +53,7 @@ def test_a_clone_joins_as_itself_beside_the_original(lab: Lab, pair: list[Machin
         # Process ids say nothing here: two machines that boot alike may give out the same.
         theirs, its_own = identities(original), identities(copy)
         assert all(one != other for one, other in zip(theirs, its_own, strict=True))
-        aside = paths.ASIDE / "1" / NODE_ID.relative_to(paths.STATE)
+        aside = paths.QUARANTINE / "1" / NODE_ID.relative_to(paths.STATE)
         assert cluster.inside(copy, str(aside)).read_text("utf-8") == theirs[-1]
         assert_one_swarm([*pair, copy])
         found = json.loads(cluster.ask_consul(pair[0], "catalog/nodes"))

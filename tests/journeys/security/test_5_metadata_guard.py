@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent.main_loop import SETTLED_S
-from nodeagent.paths import GUARD_UNIT
+from nodeagent.paths import METADATA_BLOCK_UNIT
 from tests.lab import cluster, metadata
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import BRIDGE, METADATA_ADDRESS, Lab, Machine
@@ -68,7 +68,9 @@ def wait_rules(machine: Machine) -> None:
 
 def repairs(machine: Machine) -> int:
     """How often the agent has put the rules back since boot."""
-    return machine.journal("nodeagent").count(f"restart {GUARD_UNIT}: one of its rules is gone")
+    return machine.journal("nodeagent").count(
+        f"restart {METADATA_BLOCK_UNIT}: one of its rules is gone"
+    )
 
 
 def test_the_machine_reaches_it_and_no_container_does(machine: Machine) -> None:
@@ -161,7 +163,7 @@ def test_after_a_reboot_the_guard_is_up_before_any_container(machine: Machine) -
     def shown(unit: str, value: str) -> str:
         return machine.run("systemctl", "show", "-P", value, unit).stdout
 
-    up = int(shown(GUARD_UNIT, "ActiveEnterTimestampMonotonic"))
+    up = int(shown(METADATA_BLOCK_UNIT, "ActiveEnterTimestampMonotonic"))
     assert 0 < up <= int(shown("docker.service", "InactiveExitTimestampMonotonic"))
-    assert GUARD_UNIT in shown("docker.service", "After").split(), "by chance, then"
+    assert METADATA_BLOCK_UNIT in shown("docker.service", "After").split(), "by chance, then"
     assert_guarded(machine)

@@ -39,7 +39,7 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
 
 def test_it_has_a_picture_taken_of_a_node_that_is_well(server: Machine) -> None:
     be_well(server, 150)
-    server.sh(f"rm -f {paths.PICTURES}")
+    server.sh(f"rm -f {paths.SNAPSHOTS}")
     with cluster.shorter_waits([server], {"agent.baseline_timer.READY_S": 1}):
-        wait_until(cluster.inside(server, str(paths.PICTURES)).exists, 120, "a picture")
+        wait_until(cluster.inside(server, str(paths.SNAPSHOTS)).exists, 120, "a picture")
         backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen well")

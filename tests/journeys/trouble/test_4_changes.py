@@ -48,6 +48,6 @@ def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
     assert listed(worker) == set()
     assert listed(worker, "--since 1h") > expected
     assert listed(server, "--cluster") >= expected
-    assert "canary" not in worker.read(str(paths.PICTURES))
-    assert worker.sh(f"stat -c %a {paths.PICTURES}") == "600"
+    assert "canary" not in worker.read(str(paths.SNAPSHOTS))
+    assert worker.sh(f"stat -c %a {paths.SNAPSHOTS}") == "600"
     print(worker.sh("nodeagent changes --since 1h"), server.sh("nodeagent changes --cluster"))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.baseline_timer import SIGNS, Pictures
+from nodeagent.agent.baseline_timer import WATCHED_FILES, BaselineTimer
+from nodeagent.converge.cycle import Cycle
 from tests.unit.fakes import World, make_spec
 
 
@@ -11,11 +12,11 @@ def minutes_of_pictures(rounds: int, not_ready: range = range(0), mount_at: int 
     machine = World().machine(make_spec(), "10.10.0.11")
     host = machine.host
     minutes: list[int] = []
-    pictures = Pictures(host)
+    pictures = BaselineTimer(host)
     for minute in range(rounds):
         if minute == mount_at:
-            host.files.write(SIGNS[0], "one more", None)
-        pictures.settle(is_ready=minute not in not_ready)
+            host.files.write(WATCHED_FILES[0], "one more", None)
+        pictures.after_round(machine.spec, Cycle((), "paused" if minute in not_ready else ""))
         if len(machine.systemd.executed) > len(minutes):
             minutes.append(minute)
         host.clock.wait(60)

@@ -10,7 +10,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent import cloned_disk
 from nodeagent.agent.cloned_disk import BootState
-from nodeagent.converge.changes import Keep
+from nodeagent.converge.changes import MoveFile
 from nodeagent.steps.node.identity import IdentityState, Record
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import SWARM_STATE, make_spec
@@ -22,9 +22,9 @@ BASE = BootState(
     machine=MACHINE,
     data_root=Path("/var/lib/docker"),
     moves=(
-        Keep(paths.CONSUL_CONFIG.parent, paths.ASIDE / "1/consul/config"),
-        Keep(paths.CONSUL_DATA, paths.ASIDE / "1/consul/data"),
-        Keep(paths.IDENTITY, paths.ASIDE / "1/i"),
+        MoveFile(paths.CONSUL_CONFIG.parent, paths.QUARANTINE / "1/consul/config"),
+        MoveFile(paths.CONSUL_DATA, paths.QUARANTINE / "1/consul/data"),
+        MoveFile(paths.IDENTITY, paths.QUARANTINE / "1/i"),
     ),
     swarm=STATE,
     is_manager=False,

@@ -36,7 +36,7 @@ def timeline_shown(files: Files) -> str:
 SHOWN: dict[Path, Callable[[Files], str]] = {
     paths.STATUS: status_shown,
     paths.TIMELINE: timeline_shown,
-    paths.PAUSED: pause.sentence,
+    paths.PAUSED: pause.describe,
 }
 
 

@@ -24,18 +24,18 @@ from nodeagent.agent.main_loop import (
     SHORTEST_S,
     STUCK_S,
     Loop,
-    watch,
 )
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.timeline import Timeline
+from nodeagent.agent.watchers import watch
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import Cycle
-from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from tests.unit.fakes import FakeClock, FakeFiles, FakeSystemd, Machine, World, make_spec
 
 SPEC_TEXT = """\
@@ -109,7 +109,7 @@ Build = Callable[..., Rig]
 
 @pytest.fixture
 def rig(tmp_path: Path) -> Build:
-    def build(*steps: Step) -> Rig:
+    def build(*steps: AnyStep) -> Rig:
         machine = World().machine(make_spec(servers=1, join="[]"), "10.10.0.11")
         machine.clock = clock = NotingClock()
         machine.systemd = systemd = TimedSystemd(machine)
@@ -123,7 +123,7 @@ def rig(tmp_path: Path) -> Build:
     return build
 
 
-def fixed(plan: Plan, name: str = "first") -> Step:
+def fixed(plan: Plan, name: str = "first") -> AnyStep:
     return Step(name, (), lambda _spec, _host: None, lambda _spec, _seen: plan)
 
 
@@ -131,8 +131,8 @@ def test_a_node_becomes_ready_and_says_so(rig: Build) -> None:
     agent = rig(*STEPS)
     last = agent.run(3)
     assert last.is_ready
-    assert agent.systemd.all("STATUS")[-1] == last.sentence
-    assert last.sentence.startswith("ready: manager in Swarm ")
+    assert agent.systemd.all("STATUS")[-1] == last.message
+    assert last.message.startswith("ready: manager in Swarm ")
     assert agent.status()["state"] == "ready"
 
 
@@ -151,7 +151,7 @@ def test_what_a_boot_takes_is_noted_and_told_to_the_cluster(rig: Build) -> None:
 def test_ready_is_told_before_the_first_cycle_and_once(rig: Build) -> None:
     states: list[tuple[int, object]] = []
 
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         states.append((len(agent.systemd.all("READY")), agent.status()["state"]))
 
     agent = rig(Step("first", (), observe, lambda _spec, _seen: wait("others")))
@@ -186,7 +186,7 @@ def test_the_watchdog_is_fed_all_the_time_the_loop_lives(rig: Build, plan: Plan)
 def test_a_step_that_hangs_is_not_fed(rig: Build) -> None:
     during: list[tuple[int, int]] = []
 
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         before = len(agent.systemd.fed())
         agent.clock.t += 10 * WATCHDOG_S
         during.append((before, len(agent.systemd.fed())))
@@ -214,7 +214,7 @@ def test_a_change_that_hangs_is_not_fed(rig: Build) -> None:
             raise HostError("hang", "for", "ever")
 
     last = rig(fixed(change(Hang()))).run(1)
-    assert last.sentence == "failing at first: could not hang for: ever"
+    assert last.message == "failing at first: could not hang for: ever"
 
 
 def test_a_spec_wrong_at_the_start_is_raised_before_ready(rig: Build) -> None:
@@ -246,8 +246,8 @@ def test_a_spec_turning_wrong_blocks_changes_nothing_and_ends_when_mended(
     break_later(agent, break_it)
     last = agent.run(agent.cycles + 3)
     assert last.is_blocked
-    assert last.sentence.startswith(f"blocked at spec: {agent.spec_path}")
-    assert agent.systemd.all("STATUS")[-1] == last.sentence
+    assert last.message.startswith(f"blocked at spec: {agent.spec_path}")
+    assert agent.systemd.all("STATUS")[-1] == last.message
     assert agent.status()["state"] == "blocked"
     after = dict(agent.machine.files.texts)
     after.pop(paths.STATUS)
@@ -281,7 +281,7 @@ def test_the_round_of_another_process_is_waited_for(rig: Build) -> None:
     agent = rig(*STEPS)
     agent.machine.files.held.add(paths.LOCK)
     last = agent.run(3)
-    assert last.sentence == (
+    assert last.message == (
         "waiting at lock: another nodeagent to finish its round on this machine"
     )
     assert not agent.machine.files.exists(paths.IDENTITY)
@@ -325,7 +325,7 @@ def test_a_lock_that_cannot_be_made_is_tried_again(rig: Build) -> None:
     agent = rig(fixed(done("fine")))
     agent.loop.host = replace(agent.loop.host, files=NoLock())  # type: ignore[arg-type]  # a part of them
     last = agent.run(2)
-    assert last.sentence == (
+    assert last.message == (
         "failing at lock: could not lock /run/nodeagent/lock: Read-only file system"
     )
     agent.loop.host = agent.machine.host
@@ -378,7 +378,7 @@ def test_the_same_failure_is_one_log_line_and_one_wait(
     """Though it names another server each time."""
     servers = itertools.cycle((11, 12, 13))
 
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         raise HostError("ask", "Consul", f"dial tcp 10.10.0.{next(servers)}:8300: no route to host")
 
     agent = rig(Step("first", (), observe, lambda _spec, _seen: done("never")))
@@ -434,7 +434,7 @@ def test_an_event_ends_the_sleep(rig: Build) -> None:
 
 
 def test_news_after_a_slow_boot_is_followed_at_once(rig: Build) -> None:
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         agent.clock.t += 0 if agent.cycles else 40  # s that the first round takes
 
     agent = rig(Step("first", (), observe, lambda _spec, _seen: done("fine")))
@@ -458,7 +458,7 @@ def test_news_without_end_leaves_time_for_other_work(
 ) -> None:
     """A worker's root can change what all servers look at, again and again."""
 
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         agent.clock.t += 1  # s that a round takes
 
     def wait_for_news(timeout_s: float) -> bool:
@@ -495,7 +495,7 @@ def test_a_deadline_ends_the_run(rig: Build) -> None:
     began = agent.clock.t
     last = agent.run(10**9, deadline_s=60)
     assert agent.clock.t - began == pytest.approx(60)
-    assert last.sentence == "waiting at first: others"
+    assert last.message == "waiting at first: others"
 
 
 def test_one_log_line_for_each_new_sentence(rig: Build, caplog: pytest.LogCaptureFixture) -> None:
@@ -537,7 +537,7 @@ def test_a_node_that_is_blocked_early_on_says_so_to_consul(
     vouched = agent.machine.consul.vouched
     vouched.clear()
     break_later(agent, lambda _: change(agent))
-    assert sentence in agent.run(agent.cycles + 3).sentence
+    assert sentence in agent.run(agent.cycles + 3).message
     assert vouched == {"nodeagent:nodeagent": "critical", "nodeagent:docker-engine": "passing"}
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.rate_limit import BURST_S, ROUNDS, Pace
+from nodeagent.agent.rate_limit import BURST_S, ROUNDS, RateLimit
 
 
 def test_news_is_followed_at_once_until_rounds_have_taken_long() -> None:
-    pace = Pace()
+    pace = RateLimit()
     pace.count(0, BURST_S)
     assert pace.rest_s(BURST_S) == 0
     pace.count(BURST_S, BURST_S + 1)
@@ -14,7 +14,7 @@ def test_news_is_followed_at_once_until_rounds_have_taken_long() -> None:
 
 
 def test_only_the_last_of_many_rounds_is_rested_for() -> None:
-    pace = Pace()
+    pace = RateLimit()
     for second in range(120):
         pace.count(second, second + 1)
     assert pace.rest_s(120) == ROUNDS

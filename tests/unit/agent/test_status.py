@@ -24,10 +24,10 @@ from nodeagent.agent.status import (
 )
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import Cycle, StepResult, preview
-from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import FakeClock, FakeFiles, Machine, World, make_spec
 
@@ -40,9 +40,11 @@ READY = [
     StepResult("consul", "done", "Consul 1.21.0 at 10.10.0.11"),
     StepResult("port", "done", "native Swarm: the Engine needs no port"),
     StepResult("engine", "done", "Docker Engine 26.1.5, logs json-file"),
-    StepResult("quorum", "done", "3 of 3 servers, leader 10.10.0.12"),
+    StepResult("quorum", "done", "3 of 3 servers, leader 10.10.0.12", is_in_status_line=True),
     StepResult("signing", "done", "native Swarm: nothing to sign"),
-    StepResult("swarm", "done", "manager in Swarm 1x2y3z4a5b6c7d8e9f0g1h2i3"),
+    StepResult(
+        "swarm", "done", "manager in Swarm 1x2y3z4a5b6c7d8e9f0g1h2i3", is_in_status_line=True
+    ),
     StepResult("services", "done", "registered: swarm-manager, nodeagent, docker-engine"),
 ]
 LONG = StepResult(
@@ -268,7 +270,7 @@ def test_plan(story: str) -> None:
 
 
 def test_plan_of_steps_that_wait_fail_or_are_long() -> None:
-    def fixed(name: str, plan: Plan) -> Step:
+    def fixed(name: str, plan: Plan) -> AnyStep:
         return Step(name, (), lambda _spec, _host: None, lambda _spec, _seen: plan)
 
     class Longwinded:
@@ -278,12 +280,12 @@ def test_plan_of_steps_that_wait_fail_or_are_long() -> None:
         def apply(self, _host: Host) -> None:
             raise AssertionError("a plan changes nothing")
 
-    def observe(_spec: Spec, host: Host) -> None:
+    def observe(_spec: NodeSpec, host: Host) -> None:
         host.consul.get("x")
 
     steps = (
         fixed("identity", done("server11 at 10.10.0.11")),
-        fixed("engine", block(LONG.sentence, fix=LONG.fix)),
+        fixed("engine", block(LONG.message, fix=LONG.fix)),
         fixed("quorum", wait("Consul's quorum: 1 of 3 servers are alive")),
         fixed("consul", change(Longwinded())),
         Step("swarm", (), observe, lambda _spec, _seen: done("never")),

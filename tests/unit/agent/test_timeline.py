@@ -17,7 +17,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent import timeline
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.timeline import KEPT_BOOTS, MOST_PHASES, SENTENCE_LENGTH, Boot, Timeline
+from nodeagent.agent.timeline import KEPT_BOOTS, MAX_PHASES, SENTENCE_LENGTH, Boot, Timeline
 from nodeagent.cli import main
 from nodeagent.commands.timeline_report import svg, text
 from nodeagent.converge.cycle import Cycle, StepResult, run_cycle
@@ -207,15 +207,15 @@ def test_a_wall_clock_that_jumps_moves_the_date_alone(machine: Machine) -> None:
 
 def test_what_goes_back_and_forth_for_days_stays_small(machine: Machine) -> None:
     notes = start_agent(machine, "b1")
-    for number in range(MOST_PHASES + 5):
+    for number in range(MAX_PHASES + 5):
         failure = f"could not {number} " + "x" * 500
         make_round(notes, machine, {"consul": [(60, "failing", failure)]})
         make_round(notes, machine, {"consul": [(60, "waiting", f"server {number}")]})
     (boot,) = timeline.read(machine.files)
     phases = boot.steps["consul"]
-    assert len(phases) == MOST_PHASES
-    assert max(len(phase.sentence) for phase in phases) == SENTENCE_LENGTH
-    assert phases[-1].sentence == f"server {MOST_PHASES + 4}"
+    assert len(phases) == MAX_PHASES
+    assert max(len(phase.message) for phase in phases) == SENTENCE_LENGTH
+    assert phases[-1].message == f"server {MAX_PHASES + 4}"
     assert phases[-1].began_s == phases[-2].ended_s
 
 

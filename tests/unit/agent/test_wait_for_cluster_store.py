@@ -12,7 +12,7 @@ from nodeagent import paths
 from nodeagent.agent import wait_for_cluster_store
 from nodeagent.agent.wait_for_cluster_store import LONGEST_S, prepare
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import make
+from nodeagent.converge.cycle import apply_change
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
@@ -220,7 +220,7 @@ def test_the_mark_leads_to_one_restart_under_the_lock() -> None:
 
     def apply(change: Change, host: Host) -> None:
         restarts = {name: machine.systemd.restarts for name, machine in world.machines.items()}
-        make(change, host)
+        apply_change(change, host)
         for name, machine in world.machines.items():
             if machine.systemd.restarts > restarts[name]:
                 held = [e.value for key, e in world.kv.items() if key.endswith("engine-restart")]
@@ -244,6 +244,6 @@ def test_a_node_whose_engine_has_missed_its_store_is_not_ready() -> None:
     machine.files.remove(paths.STORE_READY)  # as after a boot, where the step `signing` writes it
     result = cycle(machine)
     assert not result.is_ready
-    assert result.sentence == (
+    assert result.message == (
         "waiting at restart: the Engine's restart, because it has started without its store"
     )

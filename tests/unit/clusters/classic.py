@@ -13,7 +13,7 @@ CLASSIC_ENGINE = "20.10.5+dfsg1"
 
 #: More than a native Swarm takes: after Consul come the workers' tokens and certificates, then the
 #: Engines' cluster store, then classic Swarm's containers.
-MOST_ROUNDS = 20
+MAX_ROUNDS = 20
 
 
 def classic_cluster(workers: int = 2) -> World:
@@ -35,13 +35,13 @@ def ready_classic_cluster(workers: int = 2) -> World:
 def converge_classic(world: World, *machines: Machine) -> None:
     """Run rounds of these machines, or of all, every 10 s until every one of them is ready."""
     nodes = machines or tuple(world.machines.values())
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycles = [cycle(machine) for machine in nodes]
         if all(result.is_ready for result in cycles):
             return
         for machine in nodes:
             machine.clock.t += 10
-    raise AssertionError([result.sentence for result in cycles])
+    raise AssertionError([result.message for result in cycles])
 
 
 def manager_infos(world: World) -> dict[str, ManagerInfo]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from nodeagent.machine.model import Entries, Entry
-from nodeagent.machine.protocols import Host, glance_at_consul
+from nodeagent.machine.protocols import Host, cached_consul
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.fakes import World, is_allowed
@@ -150,16 +150,16 @@ class _NotingEntries(dict[str, Entry]):
         return super().get(key, default)
 
 
-def noting_glance(asked: set[str]) -> Callable[[Host], Host]:
-    """Return a `glance_at_consul` whose entries note for which keys the steps look."""
+def recording_cache(asked: set[str]) -> Callable[[Host], Host]:
+    """Return a `cached_consul` whose entries note for which keys the steps look."""
 
-    def glance(host: Host) -> Host:
-        seen = glance_at_consul(host)
+    def cached(host: Host) -> Host:
+        seen = cached_consul(host)
         get = seen.consul.get
         seen.consul.get = lambda *prefixes: _NotingEntries(get(*prefixes), asked)  # type: ignore[method-assign]
         return seen
 
-    return glance
+    return cached
 
 
 def write(world: World, key: str, text: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import Cycle, make, run_cycle
+from nodeagent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.machine.protocols import Host
 from tests.unit.branches import Apply, Killed
 from tests.unit.fakes import Machine, World, made_once, make_spec
@@ -14,7 +14,7 @@ from tests.unit.fakes import Machine, World, made_once, make_spec
 SERVER_ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
 
 #: How many rounds of all nodes a new cluster may take. In a round, each node goes as far as it can.
-MOST_ROUNDS = 12
+MAX_ROUNDS = 12
 
 
 def cluster(workers: int = 1) -> World:
@@ -43,11 +43,11 @@ def cycle(machine: Machine, apply: Apply | None = None) -> Cycle:
 def converge(world: World, *machines: Machine) -> None:
     """Run rounds of these machines, or of all, until every one of them is ready."""
     nodes = machines or tuple(world.machines.values())
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycles = [cycle(machine) for machine in nodes]
         if all(result.is_ready for result in cycles):
             return
-    raise AssertionError([result.sentence for result in cycles])
+    raise AssertionError([result.message for result in cycles])
 
 
 def rounds_until_idle(
@@ -74,7 +74,7 @@ def rounds_until_idle(
 
 
 def run_until_idle(
-    world: World, most: int = MOST_ROUNDS, run: Callable[[Machine], Cycle | None] = cycle
+    world: World, most: int = MAX_ROUNDS, run: Callable[[Machine], Cycle | None] = cycle
 ) -> None:
     """Run the rounds of `rounds_until_idle`."""
     for _ in rounds_until_idle(world, most, run):
@@ -82,7 +82,7 @@ def run_until_idle(
 
 
 def converge_after_a_kill(
-    world: World, victim: Machine, apply: Apply, death: str, most_rounds: int = MOST_ROUNDS
+    world: World, victim: Machine, apply: Apply, death: str, most_rounds: int = MAX_ROUNDS
 ) -> None:
     """Run rounds of all machines until `apply` has killed the victim and all are ready again.
 
@@ -114,7 +114,7 @@ def count_changes(world: World, name: str, rounds: int) -> int:
 
     def apply(change: Change, changed_host: Host) -> None:
         nonlocal count
-        make(change, changed_host)
+        apply_change(change, changed_host)
         if changed_host is host:
             count += 1
 

@@ -74,7 +74,7 @@ class Shop:
                 continue
             with contextlib.suppress(Killed):
                 cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, self.apply)
-                said = {result.name: result.sentence for result in cycle.results}
+                said = {result.name: result.message for result in cycle.results}
                 assert "bug" not in str(said), said
                 assert "still something" not in str(said), said
                 if machine.name == "server11":

@@ -72,7 +72,7 @@ def test_it_is_recorded_again_when_consul_has_lost_its_data() -> None:
     converge(world)
     before = owners(world)
     world.kv.clear()
-    assert "a server to record" in cycle(world.machines["worker21"]).sentence
+    assert "a server to record" in cycle(world.machines["worker21"]).message
     converge(world)
     assert owners(world) == before
 
@@ -134,7 +134,7 @@ def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
     world = by_hand()
     converge(world)
     machine = world.machines[name]
-    sentences = {result.name: result.sentence for result in cycle(machine).results}
+    sentences = {result.name: result.message for result in cycle(machine).results}
     assert sentences["engine"].endswith("as found; later: dns, log-driver, log-opts")
     nodes = world.machines["server11"].engine.swarm_nodes()
     assert switch(world, name, is_as_found=False) == ["drain"]
@@ -142,7 +142,7 @@ def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
     assert switch(world, name, is_as_found=False) == ["active"], "there is nothing left to do"
     assert switch(world, name, is_as_found=True) == ["drain"]
     assert machine.engine.runs_with is None
-    assert not machine.systemd.unit(paths.GUARD_UNIT).is_active
+    assert not machine.systemd.unit(paths.METADATA_BLOCK_UNIT).is_active
     assert world.machines["server11"].engine.swarm_nodes() == nodes
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change, ReloadUnit
-from nodeagent.converge.cycle import make
+from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
 from nodeagent.steps.classic import membership
@@ -19,7 +19,7 @@ from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, killed_at_each_change, killer
 from tests.unit.clusters.classic import (
     CLASSIC_ENGINE,
-    MOST_ROUNDS,
+    MAX_ROUNDS,
     assert_one_classic_swarm,
     classic_cluster,
     converge_classic,
@@ -83,14 +83,14 @@ def test_one_restart_and_the_store_by_a_reload() -> None:
     def record_store_changes(machine: Machine) -> Callable[[Change, Host], None]:
         def apply(change: Change, host: Host) -> None:
             before = machine.engine.store
-            make(change, host)
+            apply_change(change, host)
             if machine.engine.store != before:
                 store_changes.append((machine.name, type(change).__name__))
                 assert engine_may_use_store(machine), "it would be refused, and not ask again"
 
         return apply
 
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         for machine in world.machines.values():
             cycle(machine, record_store_changes(machine))
     assert_one_classic_swarm(world)
@@ -107,7 +107,7 @@ def test_one_restart_and_the_store_by_a_reload() -> None:
 def test_killed_after_every_change_the_next_run_goes_on(name: str, death: str) -> None:
     def story(apply: Apply) -> None:
         world = classic_cluster(workers=1)
-        converge_after_a_kill(world, world.machines[name], apply, death, MOST_ROUNDS)
+        converge_after_a_kill(world, world.machines[name], apply, death, MAX_ROUNDS)
         converge_classic(world)
         assert_one_classic_swarm(world)
 
@@ -185,7 +185,7 @@ def test_options_that_change_restart_one_engine_at_a_time_and_no_manager_is_miss
 
     def apply(change: Change, host: Host) -> None:
         restarts = {name: machine.systemd.restarts for name, machine in world.machines.items()}
-        make(change, host)
+        apply_change(change, host)
         for name, machine in world.machines.items():
             if machine.systemd.restarts > restarts[name]:
                 restarted.append(name)
@@ -193,7 +193,7 @@ def test_options_that_change_restart_one_engine_at_a_time_and_no_manager_is_miss
                 assert {entry.value for entry in locks} == {name}
         assert len(manager_infos(world)) == 3
 
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         for machine in world.machines.values():
             cycle(machine, apply)
     assert sorted(restarted) == sorted(world.machines), "each exactly once"
@@ -219,7 +219,7 @@ def test_an_engine_upgraded_beyond_classic_swarm_starts_all_the_same(
         assert machine.engine_is_up
         for _ in range(3):
             result = cycle(machine)
-        assert result.sentence.startswith(
+        assert result.message.startswith(
             "blocked at swarm: this node's Engine runs, and can be in no classic Swarm: "
         )
         assert machine.engine_is_up
@@ -232,7 +232,7 @@ def test_a_classic_cluster_becomes_a_native_one_when_all_its_specs_say_so() -> N
     world = ready_classic_cluster(workers=1)
     for machine in world.machines.values():
         machine.spec = replace(machine.spec, swarm=replace(machine.spec.swarm, mode="native"))
-        assert "consul kv delete nodeagent/demo/worker/swarm-mode" in cycle(machine).sentence
+        assert "consul kv delete nodeagent/demo/worker/swarm-mode" in cycle(machine).message
     del world.kv["nodeagent/demo/worker/swarm-mode"]
     converge_classic(world)
     [swarm] = world.swarms.values()
@@ -246,9 +246,9 @@ def test_a_worker_follows_servers_that_are_native() -> None:
     world = cluster(workers=1)
     late = world.machines["worker21"]
     late.program.installed_version = CLASSIC_ENGINE
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycles = [cycle(machine) for machine in world.machines.values()]
-    assert all(result.is_ready for result in cycles), [result.sentence for result in cycles]
+    assert all(result.is_ready for result in cycles), [result.message for result in cycles]
     assert late.files.read(paths.SWARM_MODE) == "native\n"
     assert late.systemd.port is None
 

@@ -9,11 +9,11 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import make
+from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
 from tests.unit.branches import Apply, Branch, Killed, in_branches, killed_at_each_change, killer
 from tests.unit.clusters.native import (
-    MOST_ROUNDS,
+    MAX_ROUNDS,
     assert_one_swarm,
     cluster,
     converge,
@@ -74,7 +74,7 @@ def test_a_swarm_that_the_servers_were_moved_to_by_hand_is_taken_over() -> None:
     assert {machine.engine.swarm_id for machine in servers} == {by_hand}
     assert world.swarms[by_hand].services == 3
     worker = world.machines["worker21"]
-    assert "docker swarm leave" in cycle(worker).sentence, "its tasks may be needed yet"
+    assert "docker swarm leave" in cycle(worker).message, "its tasks may be needed yet"
     worker.engine.swarm_leave()
     converge(world)
     assert_one_swarm(world)
@@ -159,7 +159,7 @@ def let_others_go_first(other_machines: list[Machine], branch: Branch) -> Apply:
         if others_are_faster:
             for machine in other_machines:
                 cycle(machine)
-        make(change, host)
+        apply_change(change, host)
 
     return apply
 
@@ -172,7 +172,7 @@ def test_everybody_runs_between_any_two_changes_of_a_server() -> None:
         world = cluster(workers=1)
         slow, *other_machines = world.machines.values()
         apply = let_others_go_first(other_machines, branch)
-        for _ in range(MOST_ROUNDS):
+        for _ in range(MAX_ROUNDS):
             cycles = [cycle(slow, apply), *(cycle(machine) for machine in other_machines)]
             if all(result.is_ready for result in cycles):
                 break
@@ -191,9 +191,9 @@ def test_a_session_that_ends_between_look_and_init_leaves_one_swarm() -> None:
             world.end_sessions_of(slow.name)
             for machine in other_machines:
                 cycle(machine)
-        make(change, host)
+        apply_change(change, host)
 
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycle(slow, apply)
         for machine in other_machines:
             cycle(machine)

@@ -10,7 +10,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.features.drain import drain_client, rebalance
-from nodeagent.features.drain.on_shutdown import AT_SHUTDOWN, Farewell
+from nodeagent.features.drain.on_shutdown import AT_SHUTDOWN, ShutdownDrain
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
 from nodeagent.machine.termination_notice import TerminationNotice
 from nodeagent.operations.leave import leave_cluster
@@ -81,7 +81,7 @@ def make_old(shop: Shop, name: str) -> None:
     service = consul.services()[service_id(NODE_SERVICE)]
     meta = {key: value for key, value in service.meta.items() if key not in drain_records.ABLE}
     consul.register(replace(service, meta=meta))
-    consul.vouch(service.id, "passing", "")
+    consul.update_ttl_check(service.id, "passing", "")
 
 
 def test_among_servers_of_an_earlier_release_the_new_one_drains() -> None:
@@ -145,7 +145,7 @@ def test_a_machine_that_goes_down_is_drained_unless_it_comes_back_to_its_data(
     assert (shop.places("db") == ["worker21"]) == stays
     assert shop.orchestrator.fewest["web"] == 1
     assert_untouched(shop, "worker21")
-    assert not shop["worker21"].files.exists(paths.WENT_DOWN)
+    assert not shop["worker21"].files.exists(paths.DRAINED_AT_SHUTDOWN)
 
 
 def test_the_only_usable_node_is_not_drained_for_a_reboot() -> None:
@@ -250,7 +250,7 @@ def test_a_removed_machine_that_gossip_brings_back_is_removed_again(*, has_servi
 def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
     """systemd restarts that unit with the agent, so it keeps the script of the former release."""
     machine = Shop()["worker21"]
-    farewell = Farewell(machine.host, lambda: None)
+    farewell = ShutdownDrain(machine.host, lambda: None)
     machine.systemd.executed.clear()
     for _ in range(3):
         machine.systemd.units[AT_SHUTDOWN.unit] = Unit("loaded", "active")
@@ -265,7 +265,7 @@ def test_a_providers_notice_drains_the_node_until_it_is_taken_back() -> None:
     shop.configure(machine="disposable")
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     notices = map(TerminationNotice, ["", "terminate", "terminate", ""])
-    farewell = Farewell(shop["worker21"].host, notices.__next__)
+    farewell = ShutdownDrain(shop["worker21"].host, notices.__next__)
     farewell.follow(shop["worker21"].spec)
     assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
     farewell.follow(shop["worker21"].spec)  # the unit is not there: somebody has stopped it

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
-from nodeagent.converge.cycle import LONGEST_SENTENCE
+from nodeagent.converge.cycle import MAX_MESSAGE_LENGTH
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import FIELDS, TEXTS, with_wrong_field
 from tests.unit.clusters.native import cycle
@@ -58,9 +58,9 @@ def garbled(text: str) -> Iterator[str]:
 
 def assert_sentences(machine: Machine) -> None:
     for result in cycle(machine).results:
-        assert "a bug in nodeagent" not in result.sentence
-        assert result.sentence.isprintable()
-        assert len(result.sentence) <= LONGEST_SENTENCE + 1
+        assert "a bug in nodeagent" not in result.message
+        assert result.message.isprintable()
+        assert len(result.message) <= MAX_MESSAGE_LENGTH + 1
 
 
 @pytest.mark.parametrize("role", NODES)

@@ -25,7 +25,7 @@ from tests.unit.clusters.garbling import (
     TEXTS,
     WORDS,
     may_write,
-    noting_glance,
+    recording_cache,
     rules_of_worker,
     with_wrong_field,
     writable_keys,
@@ -39,7 +39,7 @@ from tests.unit.variants import full
 WORKER = "worker21"  # whose root is somebody else
 ROUNDS = 2  # in the last one, nothing may be left to do or to say
 LONGEST_LINE = 300
-MOST_LINES = 40  # in the log of four nodes, however much the worker writes
+MAX_LINES = 40  # in the log of four nodes, however much the worker writes
 
 Results = Mapping[str, tuple[str, str]]  # the state and the sentence of each step
 
@@ -72,7 +72,7 @@ def results(machine: Machine) -> Results:
     Some count the tokens that there are, and the worker may lose its own.
     """
     return {
-        result.name: (result.state, re.sub(r"\d+", "0", result.sentence))
+        result.name: (result.state, re.sub(r"\d+", "0", result.message))
         for result in cycle(machine).results
     }
 
@@ -93,7 +93,7 @@ def scene(name: str) -> Scene:
     ready = CLUSTERS[name]()
     asked: set[str] = set()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(converge_cycle, "glance_at_consul", noting_glance(asked))
+        patch.setattr(converge_cycle, "cached_consul", recording_cache(asked))
         for machine in ready.machines.values():
             cycle(machine)
     expected = {machine.name: results(machine) for machine in others(ready)}
@@ -124,7 +124,7 @@ def assert_unharmed(before: Scene, world: World, caplog: pytest.LogCaptureFixtur
         assert results_of_node == before.expected[name], name
     assert record_of_others(before, world) == record_of_others(before, before.ready)
     assert caplog.messages[lines_before:] == [], "they say it again and again"
-    assert len(caplog.messages) <= MOST_LINES
+    assert len(caplog.messages) <= MAX_LINES
     for line in caplog.messages:
         assert line.isprintable()
         assert len(line) <= LONGEST_LINE

@@ -86,7 +86,7 @@ def test_a_cluster_file_allows_the_labels_that_it_gives() -> None:
 def test_a_label_can_be_the_machines_region() -> None:
     asking = make_spec(labels={"zone": "metadata:region", "disk": "ssd"})
     assert metadata.needs_metadata(asking)
-    known = metadata.known(asking, '{"region": "fra1", "private_address": ""}')
+    known = metadata.from_cache(asking, '{"region": "fra1", "private_address": ""}')
     assert known.labels == {"zone": "fra1", "disk": "ssd"}
 
 
@@ -103,4 +103,4 @@ def test_a_label_can_be_the_machines_region() -> None:
 def test_a_wrong_label_has_its_hint(labels: str, hint: str) -> None:
     with pytest.raises(SpecError) as raised:
         spec.parse(f"{CLUSTER}labels: {labels}", "f", spec.Cluster)
-    assert hint in raised.value.sentence
+    assert hint in raised.value.message

@@ -54,7 +54,7 @@ def test_the_way_back_that_the_servers_name(servers: int) -> None:
     for server in world.machines.values():
         if not server.spec.is_server:
             continue
-        sentence = cycle(server).sentence
+        sentence = cycle(server).message
         assert sentence.startswith("ready: manager in Swarm ")
         workers_named, _, way_back = sentence.partition("; restore its snapshot, or ")
         assert workers_named.endswith("these workers' tokens: worker21, worker22")
@@ -64,7 +64,7 @@ def test_the_way_back_that_the_servers_name(servers: int) -> None:
         worker.files.remove(Path(way_back.rpartition(" ")[2]))
     converge(world)
     for machine in world.machines.values():
-        assert "Consul has lost" not in cycle(machine).sentence
+        assert "Consul has lost" not in cycle(machine).message
     [(id_, swarm)] = world.swarms.items()
     assert (swarm.managers, swarm.workers) == (before[id_].managers, before[id_].workers)
     assert swarm.services == 1
@@ -75,4 +75,4 @@ def test_who_is_only_in_the_swarm_is_not_missed_in_consul() -> None:
     world = small_cluster(1)
     [swarm] = world.swarms.values()
     swarm.workers.add("somebody")
-    assert "Consul has lost" not in cycle(world.machines["server11"]).sentence
+    assert "Consul has lost" not in cycle(world.machines["server11"]).message

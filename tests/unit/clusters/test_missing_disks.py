@@ -87,7 +87,7 @@ def test_a_node_without_its_disk_waits_and_is_itself_again(
     disk.is_missing_at_boot()
     below = dict(machine.files.texts)
     for _ in range(3):
-        sentences = {each.name: cycle(each).sentence for each in world.machines.values()}
+        sentences = {each.name: cycle(each).message for each in world.machines.values()}
     assert sentences[name].startswith(
         "blocked at identity: the disk with this node's data is not mounted: "
     )
@@ -118,7 +118,7 @@ def test_a_classic_node_without_its_disk_takes_no_containers(
     converge_classic(world)
     disk.is_missing_at_boot()
     for _ in range(3):
-        sentence = cycle(machine).sentence
+        sentence = cycle(machine).message
     assert "the disk with this node's data is not mounted" in sentence
     assert not machine.system_engine.has_running(membership.JOIN)
 
@@ -137,7 +137,7 @@ def test_an_engine_that_has_containers_beside_its_data_is_left_to_its_owner() ->
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
     disk.is_mounted_again()
     restarts = worker.systemd.restarts
-    sentence = cycle(worker).sentence
+    sentence = cycle(worker).message
     assert sentence == (
         "blocked at identity: the Engine has started before the disk with its data was mounted, "
         "and has made containers beside that: db; once nobody needs what is in them: systemctl "
@@ -162,7 +162,7 @@ def test_a_disk_that_was_replaced_by_an_empty_one() -> None:
     worker.files.remove_tree(ENGINE_DATA)
     worker.systemd.disks = (replace(disk.mount, disk="UUID=5678"),)
     worker.boot()
-    assert cycle(worker).sentence == (
+    assert cycle(worker).message == (
         "blocked at identity: this node's data was on UUID=1234; now UUID=5678 is mounted at "
         "/var/lib/docker, and has none of it; mount UUID=1234 there, and restart docker.service; "
         "if that data is lost for good: rm /etc/nodeagent/disks.json, and this node joins as a new "
@@ -184,7 +184,7 @@ def test_a_new_machine_waits_for_the_disk_that_systemd_waits_for() -> None:
     late = Mount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False, is_awaited=True)
     worker.systemd.disks = (late,)
     for _ in range(3):
-        sentences = [cycle(machine).sentence for machine in world.machines.values()]
+        sentences = [cycle(machine).message for machine in world.machines.values()]
     assert sentences[-1] == (
         "waiting at identity: /dev/sdb to be mounted at /var/lib/docker, where this node's data "
         "belongs"
@@ -235,7 +235,7 @@ def test_a_clone_whose_data_disk_comes_late_is_not_its_original(*, is_copied: bo
     if not is_copied:
         disk.hidden = {}
     for _ in range(3):
-        sentence = cycle(clone).sentence
+        sentence = cycle(clone).message
     assert "the disk with this node's data is not mounted" in sentence
     assert not clone.consul_is_up
     disk.is_mounted_again()
@@ -253,7 +253,7 @@ def test_a_server_without_consuls_disk_does_not_begin_anew(*, is_classic: bool) 
     node_id = server.files.texts[NODE_ID]
     disk.is_missing_at_boot()
     for _ in range(3):
-        sentence = cycle(server).sentence
+        sentence = cycle(server).message
     assert "the disk with this node's data is not mounted" in sentence
     assert NODE_ID not in server.files.texts
     disk.is_mounted_again()

@@ -11,7 +11,7 @@ from nodeagent.agent import cloned_disk
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.classic import converge_classic, ready_classic_cluster
 from tests.unit.clusters.native import (
-    MOST_ROUNDS,
+    MAX_ROUNDS,
     assert_one_swarm,
     converge,
     converge_after_a_kill,
@@ -94,14 +94,14 @@ def test_two_servers_at_once_are_blocked_until_one_is_put_back() -> None:
     moved = [world.machines[name] for name in ("server11", "server12")]
     for number, machine in enumerate(moved):
         move(machine, f"10.10.0.{90 + number}")
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycles = {machine.name: cycle(machine) for machine in world.machines.values()}
-    assert cycles["server11"].sentence == (
+    assert cycles["server11"].message == (
         "blocked at swarm: this server's address was 10.10.0.11 and is 10.10.0.90 now; it can "
         "re-join the Swarm once 2 of the other managers answer: server12 does not; bring them "
         "back, or give this machine 10.10.0.11 back"
     )
-    assert "server11 does not" in cycles["server12"].sentence
+    assert "server11 does not" in cycles["server12"].message
     assert next(iter(world.swarms.values())).departed == [], "nobody has left"
     move(moved[1], "10.10.0.12")
     converge(world)
@@ -160,7 +160,7 @@ def test_a_clone_joins_as_itself_and_the_original_never_blinks(name: str) -> Non
     before = state()
     clone = world.clone(original, "clone", "10.10.0.99")
     clone.boot()
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycles = [cycle(machine) for machine in world.machines.values()]
         assert cycles[list(world.machines).index(name)].is_ready
     assert all(result.is_ready for result in cycles)
@@ -168,7 +168,7 @@ def test_a_clone_joins_as_itself_and_the_original_never_blinks(name: str) -> Non
     assert state() == before
     assert_one_swarm(world)
     for path in (paths.NODE_TOKEN, NODE_ID, paths.IDENTITY):
-        aside = paths.ASIDE / "1" / path.relative_to(paths.STATE)
+        aside = paths.QUARANTINE / "1" / path.relative_to(paths.STATE)
         assert clone.files.texts[aside] == original.files.texts[path]
         assert clone.files.texts[path] != original.files.texts[path]
 
@@ -213,7 +213,7 @@ def test_a_clone_under_the_same_name_starts_nothing_as_long_as_the_original_live
     clone.name = name
     clone.boot()
     for _ in range(3):
-        assert cycle(clone).sentence == (
+        assert cycle(clone).message == (
             f"blocked at identity: this disk was copied from {name}, which runs at "
             f"{original.address}, and this machine has its name; hostnamectl set-hostname NAME, "
             "on this one"
@@ -232,7 +232,7 @@ def test_a_clone_of_a_paused_machine_is_not_the_one_that_was_paused() -> None:
     clone.boot()
     assert world.duplicate_starts == []
     assert not clone.files.exists(paths.PAUSED)
-    assert clone.files.exists(paths.ASIDE / "1" / paths.PAUSED.name)
+    assert clone.files.exists(paths.QUARANTINE / "1" / paths.PAUSED.name)
 
 
 def test_while_paused_an_address_is_not_followed() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import make
+from nodeagent.converge.cycle import apply_change
 from nodeagent.features.disk import image_ref_hashes
 from nodeagent.features.drain import workloads
 from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
@@ -164,7 +164,7 @@ def test_whenever_the_server_is_killed_no_task_is_missing(fault: str, action: st
 def test_a_drain_stops_and_says_why_unless_it_is_forced(fault: str, sentence: str) -> None:
     shop = shop_with_web()
     getattr(shop.orchestrator, fault).add("web")
-    assert shop.drain("worker21", within_s=20).sentence.startswith(sentence)
+    assert shop.drain("worker21", within_s=20).message.startswith(sentence)
     shop.rounds(3)  # nobody takes the request back
     assert (shop.nodes["worker21"].availability, shop.nodes["worker21"].labels) == ("active", {})
     assert shop.drain("worker21", within_s=20, is_forced=True).state == "done"
@@ -201,7 +201,7 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
     key: str, updates: int
 ) -> None:
     def make_and_let_the_swarm_act(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         for _ in range(2):
             shop.orchestrator.tick(list(shop.nodes.values()))
 
@@ -209,7 +209,7 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
     only_there = template(Placement={"Constraints": [f"{key} == {shop.nodes['worker21'].id}"]})
     shop.create("web", "worker21", TaskTemplate=only_there, UpdateConfig=START_FIRST)
     answer = shop.drain("worker21")
-    assert answer.sentence == (
+    assert answer.message == (
         "worker21 is drained; web was not moved first: no other node suits it"
     )
     shop.bring_back("worker21")
@@ -241,7 +241,7 @@ def test_a_service_with_a_task_that_finds_no_node_is_not_updated() -> None:
         shop["server11"].engine.swarm_change(shop.nodes[name].id, availability="pause")
     shop["server11"].engine.swarm_change(shop.nodes["worker22"].id, availability="drain")
     shop.rounds(3)
-    assert shop.drain("worker21").sentence.endswith("no other node suits it")
+    assert shop.drain("worker21").message.endswith("no other node suits it")
     assert not shop.orchestrator.updates
 
 
@@ -249,7 +249,7 @@ def test_a_deployment_that_the_swarm_has_paused_is_not_resumed() -> None:
     shop = shop_with_web()
     shop.orchestrator.failing.add("web:bad")
     deploy(shop, "web:bad")
-    assert shop.drain("worker21").sentence == "web cannot move: its deployment has not ended"
+    assert shop.drain("worker21").message == "web cannot move: its deployment has not ended"
     assert shop.orchestrator.updates["web"] == 1
 
 

@@ -171,7 +171,7 @@ def test_without_anybody_who_tells_it_waits_and_says_what_to_do() -> None:
     with earlier_release():
         for _ in range(3):
             cycles = {name: cycle(machine) for name, machine in world.machines.items()}
-    assert "docker swarm leave, and it joins again" in cycles["worker21"].sentence
+    assert "docker swarm leave, and it joins again" in cycles["worker21"].message
     assert worker.engine.swarm_id == swarm.id
 
 

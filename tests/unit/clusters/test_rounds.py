@@ -20,7 +20,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import (
-    MOST_ROUNDS,
+    MAX_ROUNDS,
     assert_one_swarm,
     cluster,
     converge,
@@ -37,8 +37,8 @@ PROGRAMS = ("systemd.unit", "systemd.look", "systemd.mounts", "network.rules", "
 #: So are these costly: engine.info is two requests, and an Engine may take long to answer.
 COSTLY = (*PROGRAMS, "engine.info", "consul.")
 
-MOST_PROGRAMS = 4  # in a round in which nothing is to be done
-MOST_PROGRAMS_OF_NEW_NODE = 40  # until a node of a new cluster is ready: 33 to 36
+MAX_PROGRAMS = 4  # in a round in which nothing is to be done
+MAX_PROGRAMS_OF_NEW_NODE = 40  # until a node of a new cluster is ready: 33 to 36
 
 
 class CountingAdapter:
@@ -94,7 +94,7 @@ def test_a_round_asks_nothing_twice_that_costs_something(name: str) -> None:
     world = ready_cluster()
     calls = only(calls_of_idle_round(world, name), *COSTLY)
     assert set(calls.values()) == {1}, calls
-    assert only(calls, *PROGRAMS).total() <= MOST_PROGRAMS
+    assert only(calls, *PROGRAMS).total() <= MAX_PROGRAMS
 
 
 def test_a_new_cluster_is_ready_with_few_programs_started() -> None:
@@ -104,7 +104,7 @@ def test_a_new_cluster_is_ready_with_few_programs_started() -> None:
         machine.host, calls_by_node[name] = counting_host(machine.host)
     converge(world)
     for calls in calls_by_node.values():
-        assert 0 < only(calls, *PROGRAMS).total() <= MOST_PROGRAMS_OF_NEW_NODE
+        assert 0 < only(calls, *PROGRAMS).total() <= MAX_PROGRAMS_OF_NEW_NODE
 
 
 def test_a_node_asks_no_more_in_a_larger_cluster() -> None:
@@ -181,7 +181,7 @@ def run_until_all_are_ready(world: World, agents: dict[str, Loop], start_agent: 
     """
     was_killed = False
     ready: set[str] = set()
-    for _ in range(4 * MOST_ROUNDS):
+    for _ in range(4 * MAX_ROUNDS):
         for name, machine in world.machines.items():
             try:
                 if short_round(agents[name]).is_ready:

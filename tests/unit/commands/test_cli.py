@@ -39,9 +39,16 @@ VERBS = [
     *("pause", "resume", "recover", "backup"),
     *("install", "bootstrap", "adopt", "bake", "seal", "verify-image", "secrets"),
     *("secrets new", "secrets rotate", "secrets forget", "user-data", "validate", "schema"),
-    *("before-engine", "before-daemons", "update-here", "backup-here", "restore-here", "picture"),
+    *(
+        "before-engine",
+        "before-daemons",
+        "update-here",
+        "backup-here",
+        "restore-here",
+        "record-baseline",
+    ),
     "going-down",
-    "mend-rows",
+    "repair-fdb",
 ]
 Out = pytest.CaptureFixture[str]
 
@@ -209,7 +216,7 @@ def test_before_daemons_start_what_is_another_machines_is_put_aside(
     assert main(["before-daemons", "--spec", str(spec)]) == Exit.WAITING, "the Engine runs"
     machine.systemd.stop(paths.ENGINE_UNIT)
     assert main(["before-daemons", "--spec", str(spec)]) == Exit.OK
-    assert machine.files.texts[paths.ASIDE / "1" / "identity.json"] == recorded
+    assert machine.files.texts[paths.QUARANTINE / "1" / "identity.json"] == recorded
 
 
 def test_before_an_engine_starts_what_cannot_be_read_is_told(machine: Machine, capfd: Out) -> None:

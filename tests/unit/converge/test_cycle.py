@@ -10,11 +10,11 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change, WriteFile
-from nodeagent.converge.cycle import MOST_ROUNDS, Cycle, State, StepResult, preview, run_cycle
-from nodeagent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.converge.cycle import MAX_ROUNDS, Cycle, State, StepResult, preview, run_cycle
+from nodeagent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from tests.unit.fakes import World, make_spec
 
 SPEC = make_spec()
@@ -41,21 +41,21 @@ def host() -> Host:
     return World().machine(SPEC, "10.10.0.11").host
 
 
-def fixed(name: str, plan: Plan, *requires: str) -> Step:
+def fixed(name: str, plan: Plan, *requires: str) -> AnyStep:
     return Step(name, requires, lambda _spec, _host: None, lambda _spec, _seen: plan)
 
 
-def until_noted(name: str, notes: list[str], *requires: str, error: str = "") -> Step:
+def until_noted(name: str, notes: list[str], *requires: str, error: str = "") -> AnyStep:
     """A step that is right once its change has been made."""
 
-    def diff(_spec: Spec, state: bool) -> Plan:
+    def diff(_spec: NodeSpec, state: bool) -> Plan:
         return done(f"{name} is right") if state else change(Note(name, notes, error))
 
     return Step(name, requires, lambda _spec, _host: name in notes, diff)
 
 
 def states(cycle: Cycle) -> dict[str, tuple[str, str]]:
-    return {result.name: (result.state, result.sentence) for result in cycle.results}
+    return {result.name: (result.state, result.message) for result in cycle.results}
 
 
 def test_each_step_is_brought_as_far_as_it_goes_in_one_cycle() -> None:
@@ -109,12 +109,12 @@ def test_an_outside_failure_fails_its_step_and_holds_those_after() -> None:
 
 
 def test_a_failure_to_look_is_a_failure_of_the_step() -> None:
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         raise HostError("ask", "Consul", "connection refused", "start it")
 
     step = Step("first", (), observe, lambda _spec, _seen: done("never"))
     [result] = run_cycle(SPEC, host(), (step,), lambda _: None).results
-    assert (result.state, result.sentence) == (
+    assert (result.state, result.message) == (
         "failing",
         "could not ask Consul: connection refused (start it)",
     )
@@ -130,7 +130,7 @@ def test_changes_made_before_a_failure_are_counted() -> None:
 def test_a_bug_fails_its_step_alone_and_is_named() -> None:
     """What other nodes write into Consul must not end an agent, whatever nobody has thought of."""
 
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         raise KeyError("token=abc")
 
     steps = (
@@ -141,19 +141,19 @@ def test_a_bug_fails_its_step_alone_and_is_named() -> None:
     first, second, third = run_cycle(SPEC, host(), steps, lambda _: None).results
     assert (first.state, second.state, third.state) == ("failing", "held", "done")
     pattern = r"this is a bug in nodeagent, at test_cycle.py:[0-9]+: KeyError: 'token=\*+"
-    assert re.match(pattern, first.sentence)
+    assert re.match(pattern, first.message)
     [failed, *_] = preview(SPEC, host(), steps)
-    assert (failed.plan, failed.error) == (None, first.sentence)
+    assert (failed.plan, failed.error) == (None, first.message)
 
 
 def test_a_step_that_changes_back_and_forth_is_given_up_for_this_cycle() -> None:
     notes: list[str] = []
     steps = (fixed("first", change(Note("again", notes))), until_noted("second", notes, "first"))
     cycle = run_cycle(SPEC, host(), steps, lambda _: None)
-    assert notes == ["again"] * MOST_ROUNDS
+    assert notes == ["again"] * MAX_ROUNDS
     assert states(cycle)["first"] == (
         "failing",
-        f"still something to change after {MOST_ROUNDS} rounds: note again",
+        f"still something to change after {MAX_ROUNDS} rounds: note again",
     )
     assert states(cycle)["second"][0] == "held"
 
@@ -186,7 +186,11 @@ def result(name: str, state: State, sentence: str = "so", fix: str = "") -> Step
             id="the-first-of-two",
         ),
         pytest.param(
-            [result("quorum", "done", "3 of 3"), result("swarm", "done", "manager")],
+            [
+                StepResult("a", "done", "3 of 3", is_in_status_line=True),
+                result("b", "done", "x"),
+                StepResult("c", "done", "manager", is_in_status_line=True),
+            ],
             "ready: manager; 3 of 3",
             id="ready-names-the-role-and-the-quorum",
         ),
@@ -194,7 +198,7 @@ def result(name: str, state: State, sentence: str = "so", fix: str = "") -> Step
     ],
 )
 def test_the_sentence(results: list[StepResult], sentence: str) -> None:
-    assert Cycle(tuple(results)).sentence == sentence
+    assert Cycle(tuple(results)).message == sentence
 
 
 def test_progress_tells_of_every_change_before_it_is_made() -> None:
@@ -204,7 +208,7 @@ def test_progress_tells_of_every_change_before_it_is_made() -> None:
         SPEC,
         host(),
         (until_noted("first", notes),),
-        lambda result: heard.append((result.state, result.sentence, len(notes))),
+        lambda result: heard.append((result.state, result.message, len(notes))),
     )
     assert heard == [("changing", "note first", 0), ("done", "first is right", 1)]
 
@@ -223,7 +227,7 @@ def test_a_paused_node_goes_by_notes_that_it_does_not_write() -> None:
     machine = host()
 
     def cycle_after(*due_changes: WriteFile) -> dict[str, tuple[str, str]]:
-        def diff(_spec: Spec, has_seen: bool) -> Plan:
+        def diff(_spec: NodeSpec, has_seen: bool) -> Plan:
             if not has_seen:
                 return change(note, *due_changes)
             return done("has seen it")
@@ -243,7 +247,7 @@ def sentences(plan: Plan | None) -> list[str] | None:
 def test_a_preview_says_what_a_cycle_would_do_and_does_nothing() -> None:
     notes: list[str] = []
 
-    def observe(_spec: Spec, _host: Host) -> None:
+    def observe(_spec: NodeSpec, _host: Host) -> None:
         raise HostError("ask", "Consul", "refused")
 
     steps = (

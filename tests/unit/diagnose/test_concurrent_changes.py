@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.concurrent_changes import MOST_LOOKS, steady_look
+from nodeagent.diagnose.concurrent_changes import MAX_LOOKS, steady_look
 from tests.unit.simulation.files import FakeFiles
 
 WRITING = ("changing", "write consul.json")
@@ -29,7 +29,7 @@ WRITING = ("changing", "write consul.json")
             id="other words for a failure are no progress",
         ),
         pytest.param(
-            [("fail", ("changing", str(number))) for number in range(MOST_LOOKS)],
+            [("fail", ("changing", str(number))) for number in range(MAX_LOOKS)],
             "fail",
             id="it never comes to rest",
         ),

@@ -42,7 +42,8 @@ WAITS = "Consul's quorum: 1 of 3 servers are alive"
 def test_to_recover_is_no_advice_for_the_first_look(
     alive: tuple[int, ...], sentence: str, *, is_offered: bool
 ) -> None:
-    step = {"state": "waiting", "sentence": sentence, "fix": ""}
+    code = "quorum-lost-for-good" if "recover" in sentence else ""
+    step = {"state": "waiting", "sentence": sentence, "fix": "", "code": code}
     status = alter(steps__quorum=step, updated=NOW)
     found = advice("consul.quorum", with_trio(trio(*alive), status=status))
     assert ("nodeagent recover" in found) == is_offered

@@ -76,7 +76,7 @@ def judged(case: Case) -> tuple[Facts, Verdict]:
 @pytest.mark.parametrize("role", ["server", "worker", "classic"])
 def test_a_healthy_node_has_nothing_to_be_said(role: str) -> None:
     verdict = diagnose.diagnose(healthy(role))
-    assert verdict.first is None, diagnose.sentence(verdict)
+    assert verdict.first is None, diagnose.message(verdict)
     assert verdict.outcome == "ok", [each for each in verdict.results if each.status == "unknown"]
 
 
@@ -108,11 +108,11 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
 def test_the_first_finding_is_the_cause(case: Case) -> None:
     _, verdict = judged(case)
     found = [each for each in verdict.results if each.finding and each.check.id == case.check]
-    assert found, diagnose.sentence(verdict)
+    assert found, diagnose.message(verdict)
     assert any(case.words in each.finding.cause for each in found if each.finding), found
     if found[0].status not in ("info", "converging"):
         assert verdict.first is not None
-        assert verdict.first.check.id == case.check, diagnose.sentence(verdict)
+        assert verdict.first.check.id == case.check, diagnose.message(verdict)
 
 
 @pytest.mark.parametrize(
@@ -405,7 +405,7 @@ def test_a_node_on_its_way_up_is_not_blamed_for_what_settles() -> None:
     full = Check("b.full", "host", "", yields(Finding(cause="full")))
     coming = {"progress": {"is_coming_up": True, "waits_for": "a leader"}}
     assert verdict_of(late, **coming).outcome == "converging"
-    assert diagnose.sentence(verdict_of(late, **coming)) == "CONVERGING: waits for a leader"
+    assert diagnose.message(verdict_of(late, **coming)) == "CONVERGING: waits for a leader"
     assert verdict_of(late, full, **coming).outcome == "fail"
 
 
@@ -637,7 +637,7 @@ def test_repeated_requests_for_votes_are_blamed_only_while_they_last(
 
 
 def test_every_step_has_its_place_in_the_order_of_blame() -> None:
-    assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave_cluster.TURN)}
+    assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave_cluster.ROLE_STEP)}
     assert set(STEP_LAYERS.values()) <= set(LAYERS)
 
 
@@ -673,7 +673,7 @@ def test_what_may_pass_is_the_cause_of_a_failure_that_follows_from_it() -> None:
     file = Check("a.file", "consul", "", yields(passing))
     down = Check("b.down", "consul", "", yields(Finding(cause="does not start")))
     assert verdict_of(file).outcome == "converging"
-    assert diagnose.sentence(verdict_of(file, down)) == "BROKEN a.file: another's file"
+    assert diagnose.message(verdict_of(file, down)) == "BROKEN a.file: another's file"
 
 
 @pytest.mark.parametrize(("engine", "outcome"), [("activating", "converging"), ("active", "warn")])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from tests.unit.steps.classic.test_engine_port import STEPS, settled, signed
 def verdict_of(machine: Machine, **changes: Any) -> Verdict:
     """Judge a paused node of a classic Swarm, whose steps say what those of this machine say."""
     cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="for a test")
-    steps = [asdict(result) for result in cycle.results]
+    steps = [result.as_json() for result in cycle.results]
     changes = {"steps": steps, "agent": plus(is_paused=True), **changes}
     return diagnose.diagnose(facts_of(Case("", "", "", changes, "classic")))
 
@@ -85,7 +85,13 @@ def test_an_engine_that_takes_no_sockets_from_systemd_is_named(flags: tuple[str,
     plan = engine_port.diff(
         machine.spec, replace(state, engine=replace(state.engine, command=command))
     )
-    step = {"name": "port", "state": "blocked", "sentence": plan.blocked, "fix": plan.fix}
+    step = {
+        "name": "port",
+        "state": "blocked",
+        "sentence": plan.blocked,
+        "fix": plan.fix,
+        "code": plan.code,
+    }
     assert_named(verdict_of(machine, steps=[step]), "eng.dropin", "no -H fd://")
 
 

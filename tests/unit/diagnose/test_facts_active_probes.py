@@ -35,7 +35,7 @@ NOW = 1.7e9
 def machine(*worked: str, **values: Any) -> FakeProbes:
     album = Album(latest={"mount": {}}, well_at=NOW, worked=worked)
     sources = f"deb https://me:secret@{HOST}/debian trixie main\n# deb http://example.org/ a b\n"
-    files = {str(paths.PICTURES): album.dump(), "/etc/apt/sources.list": sources}
+    files = {str(paths.SNAPSHOTS): album.dump(), "/etc/apt/sources.list": sources}
     return FakeProbes(files=files, **values)
 
 
@@ -235,7 +235,7 @@ def test_what_was_done_in_the_second_of_a_picture_is_part_of_it(
     picture = {"file": {path: Item("644 0:0 0a", NOW + 0.4)}, "maintenance": maintenance}
     album = Album(well_at=NOW).with_picture({"file": {}, "maintenance": {}}, NOW - 60)
     album = album.with_picture(picture, NOW)
-    context = Context(FakeProbes(files={str(paths.PICTURES): album.dump()}))
+    context = Context(FakeProbes(files={str(paths.SNAPSHOTS): album.dump()}))
     monkeypatch.setattr(baseline_diff, "take", lambda _view: picture)
     monkeypatch.setattr(capture_workloads, "maintenance", lambda _view: maintenance)
     earlier = [change["name"] for change in baseline_diff.CHANGES.read(context)["earlier"]]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.overlay import MOST_WAYS, SPACES, _overlay
+from nodeagent.diagnose.facts.overlay import MAX_WAYS, SPACES, _overlay
 from nodeagent.errors import HostError
 from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -106,7 +106,7 @@ def test_a_node_that_is_off_is_not_judged() -> None:
     assert overlay_facts(probes) == overlay_facts(FakeProbes()) == {"nodes": [], "left_out": 0}
 
 
-@pytest.mark.parametrize(("is_deep", "tried"), [(False, MOST_WAYS), (True, 50)])
+@pytest.mark.parametrize(("is_deep", "tried"), [(False, MAX_WAYS), (True, 50)])
 def test_of_many_nodes_some_are_left_out(is_deep: bool, tried: int) -> None:
     ends = {f"10.0.0.{number}": f"10.10.7.{number}" for number in range(10, 60)}
     found = overlay_facts(way({"1-he2tvbjnac": ends}), is_deep=is_deep)

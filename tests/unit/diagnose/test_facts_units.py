@@ -72,15 +72,19 @@ def test_a_spec_shows_no_tokens_of_a_cloud(monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 @pytest.mark.parametrize(
-    ("sentence", "awaited"),
+    ("state", "awaited"),
     [
-        ("", "the agent's first round"),
-        ("waiting at consul: a leader", "a leader (step consul)"),
-        ("failing at engine: no answer", "the agent, which is failing at engine: no answer"),
+        ("starting", "the agent's first round"),
+        ("waiting", "a leader (step consul)"),
+        ("failing", "the agent, which is failing at consul: a leader"),
     ],
 )
-def test_what_a_node_on_its_way_waits_for(sentence: str, awaited: str) -> None:
-    status = status_of("waiting", began_s=5, said_s=1) | {"sentence": sentence}
+def test_what_a_node_on_its_way_waits_for(state: str, awaited: str) -> None:
+    status = status_of("starting" if state == "starting" else "waiting", began_s=5, said_s=1) | {
+        "sentence": f"{state} at consul: a leader",
+        "step": "consul",
+        "steps": {"consul": {"state": state, "sentence": "a leader"}},
+    }
     assert progress(status) == {"is_coming_up": True, "waits_for": awaited}
 
 

@@ -15,7 +15,7 @@ from tests.unit.variants import full
 
 #: Facts that other nodes have a part in.
 SOURCES = ("consul.agent", "consul.led", "consul.dns", "swarm.nodes")
-MOST_ENTRIES = 2  # of each list: the others are alike
+MAX_ENTRIES = 2  # of each list: the others are alike
 
 
 def texts_in(value: Any, place: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
@@ -26,7 +26,7 @@ def texts_in(value: Any, place: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...
         for key, inner in value.items():
             yield from texts_in(inner, (*place, key))
     elif isinstance(value, list):
-        for position, inner in enumerate(value[:MOST_ENTRIES]):
+        for position, inner in enumerate(value[:MAX_ENTRIES]):
             yield from texts_in(inner, (*place, position))
 
 

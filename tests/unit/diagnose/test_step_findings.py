@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.findings import Check, Facts
 from nodeagent.diagnose.root_cause import judge
-from nodeagent.diagnose.step_findings import step_findings
+from nodeagent.diagnose.step_findings import About, step_findings
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster
@@ -24,28 +23,35 @@ from tests.unit.diagnose.cases.units import with_
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import Machine
 
-CHECK = Check("a.file", "consul", "", lambda facts: step_findings(facts, "consul", r"a\.json"))
+ABOUT: About = (Path("/a"), "other-consul-running")
+CHECK = Check("a.file", "consul", "", lambda facts: step_findings(facts, "consul", ABOUT))
+OTHER = {"code": "other-consul-running"}
+FILE = {"subject": "/a/a.json"}
 RESTART = f"systemctl restart {paths.AGENT_UNIT}"
 
 
 @pytest.mark.parametrize(
-    ("state", "sentence", "agent", "status", "fix"),
+    ("state", "about", "agent", "status", "fix"),
     [
-        ("done", "a.json is right", "active", "ok", ()),
-        ("blocked", "a.json is wrong", "active", "fail", ("edit it",)),
-        ("blocked", "b.json is wrong", "active", "ok", ()),
-        ("due", "write a.json", "active", "converging", (RESTART,)),
-        ("due", "write a.json", "paused", "warn", ("nodeagent resume",)),
-        ("due", "write a.json", "inactive", "warn", (RESTART,)),
-        ("waiting", "a.json to come", "active", "ok", ()),
-        ("held", "after secrets", "active", "info", ()),
+        ("done", OTHER, "active", "ok", ()),
+        ("blocked", OTHER, "active", "fail", ("edit it",)),
+        ("blocked", {"code": "swarm-locked"}, "active", "ok", ()),
+        ("blocked", {}, "active", "ok", ()),
+        ("due", FILE, "active", "converging", (RESTART,)),
+        ("due", {"subject": "/another.json"}, "active", "ok", ()),
+        ("due", FILE, "paused", "warn", ("nodeagent resume",)),
+        ("due", FILE, "inactive", "warn", (RESTART,)),
+        ("waiting", OTHER, "active", "ok", ()),
+        ("held", {}, "active", "info", ()),
     ],
 )
-def test_a_steps_word_is_the_finding(
-    state: str, sentence: str, agent: str, status: str, fix: tuple[str, ...]
+def test_a_steps_message_is_the_finding_whatever_its_wording(
+    state: str, about: dict[str, str], agent: str, status: str, fix: tuple[str, ...]
 ) -> None:
+    sentence = "any wording"
+    step = {"name": "consul", "state": state, "sentence": sentence, "fix": "edit it", **about}
     sources = {
-        "steps": [{"name": "consul", "state": state, "sentence": sentence, "fix": "edit it"}],
+        "steps": [step],
         "units": {paths.AGENT_UNIT: {"ActiveState": "active" if agent == "paused" else agent}},
         "agent": {"is_paused": agent == "paused"},
     }
@@ -59,7 +65,10 @@ def test_a_steps_word_is_the_finding(
 def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:
     """Return check and words for a paused node whose other facts are a healthy one's."""
     cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="a look")
-    changes = {"steps": list(map(asdict, cycle.results)), "agent": with_(is_paused=True)}
+    changes = {
+        "steps": [result.as_json() for result in cycle.results],
+        "agent": with_(is_paused=True),
+    }
     first = diagnose.diagnose(facts_of(Case("", "", "", changes, role))).first
     assert first is not None
     assert first.finding is not None

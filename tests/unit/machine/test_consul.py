@@ -100,7 +100,7 @@ def test_a_check_that_consul_has_lost_is_not_vouched_for(
     paths = [f"/v1/agent/check/{how}/service:{SERVICE}" for how in ("pass", "warn", "fail")]
     consul = client(Server(dict.fromkeys(paths, (404, UNKNOWN_CHECK))), servers, tmp_path)
     with pytest.raises(HostError, match="Unknown check ID"):
-        consul.vouch(SERVICE, "passing", "ready")
+        consul.update_ttl_check(SERVICE, "passing", "ready")
 
 
 @pytest.mark.parametrize("has_check", [True, False])

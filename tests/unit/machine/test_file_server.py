@@ -90,7 +90,7 @@ class Listens:
 def test_servers_alone_give_files(role: str, address: str) -> None:
     record = Record("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
-    share = artifact_server.Sharing(files, Listens)
+    share = artifact_server.ArtifactServer(files, Listens)
     share.settle()
     assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
     if isinstance(share.server, Listens):
@@ -101,7 +101,7 @@ def test_servers_alone_give_files(role: str, address: str) -> None:
 
 @pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
 def test_without_an_identity_nobody_does(text: str | None) -> None:
-    share = artifact_server.Sharing(
+    share = artifact_server.ArtifactServer(
         FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
     )
     share.settle()

@@ -79,5 +79,5 @@ def test_what_was_changed_here_is_asked_for_again(tmp_path: Path) -> None:
 def test_an_old_answer_is_asked_for_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = Asked(tmp_path)
     assert asked.ask() == 1
-    monkeypatch.setattr(mtime_cache, "MOST_S", 0.0)
+    monkeypatch.setattr(mtime_cache, "MAX_S", 0.0)
     assert asked.ask() == 2

@@ -18,7 +18,7 @@ from nodeagent.operations.leave import leave_cluster
 from nodeagent.operations.reset import check, reset
 from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, Killed, killed_at_each_change
-from tests.unit.clusters.classic import CLASSIC_ENGINE, MOST_ROUNDS
+from tests.unit.clusters.classic import CLASSIC_ENGINE, MAX_ROUNDS
 from tests.unit.fakes import Machine, World, make_spec
 from tests.unit.variants import full
 
@@ -57,7 +57,7 @@ def installed(*, resolved: bool = True) -> tuple[Machine, dict[Path, str]]:
 def works(machine: Machine) -> None:
     for _ in range(4):
         cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
-    assert cycle.is_ready, cycle.sentence
+    assert cycle.is_ready, cycle.message
 
 
 def left(machine: Machine) -> None:
@@ -110,10 +110,10 @@ def test_of_a_classic_swarm_nothing_is_left(way: str) -> None:
     machine, before = installed()
     machine.program.installed_version = CLASSIC_ENGINE
     machine.spec = replace(machine.spec, swarm=replace(machine.spec.swarm, mode="auto"))
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
         machine.clock.t += 10
-    assert cycle.is_ready, cycle.sentence
+    assert cycle.is_ready, cycle.message
     assert machine.engine.store
     if way == "left":
         left(machine)
@@ -186,7 +186,7 @@ def test_a_part_that_fails_keeps_the_rest() -> None:
     machine.files.write(paths.DAEMON_JSON, "{", 0o644)
     cycle = reset(machine.host, lambda _: None)
     assert cycle.is_blocked
-    assert "correct /etc/docker/daemon.json" in cycle.sentence
+    assert "correct /etc/docker/daemon.json" in cycle.message
     assert machine.files.exists(paths.STATE), "the owner's file is kept there"
 
 
@@ -196,7 +196,7 @@ def test_it_asks_for_words_first() -> None:
     with pytest.raises(RefusedError, match="reset --drop-secrets"):
         check(machine.host, force=False, drop_secrets=False)
     works(machine)
-    machine.files.write(paths.COLD / "1/raft.db", "", 0o600)
+    machine.files.write(paths.RECOVERY_COPIES / "1/raft.db", "", 0o600)
     with pytest.raises(RefusedError) as refused:
         check(machine.host, force=False, drop_secrets=False)
     assert str(refused.value) == (

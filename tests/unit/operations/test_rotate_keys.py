@@ -23,7 +23,7 @@ from tests.unit.fakes import PKI, Machine, World, made_once, make_spec
 from tests.unit.variants import full
 
 ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
-MOST_ROUNDS = 40
+MAX_ROUNDS = 40
 
 
 @made_once
@@ -43,21 +43,21 @@ def cycles(world: World) -> None:
 
 
 def settle(world: World) -> None:
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         cycles = [
             run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
             for machine in world.machines.values()
         ]
         if all(cycle.is_ready for cycle in cycles):
             return
-    raise AssertionError([cycle.sentence for cycle in cycles])
+    raise AssertionError([cycle.message for cycle in cycles])
 
 
 def rotation(world: World, *, without: tuple[str, ...] = ()) -> tuple[Rotation, list[str]]:
     """The command on the first server, while all agents run whenever it waits."""
     machine = world.machines["server11"]
     lines: list[str] = []
-    waits = iter(range(MOST_ROUNDS))
+    waits = iter(range(MAX_ROUNDS))
 
     def on_wait() -> None:
         assert next(waits, None) is not None, lines
@@ -282,7 +282,7 @@ def test_a_worker_made_from_old_user_data_is_told_why_it_is_not_admitted() -> No
     for _ in range(10):
         cycle = run_cycle(late.spec, late.host, STEPS, lambda _: None)
     assert cycle.is_blocked
-    assert "the tokens were rotated since this node's user-data was made" in cycle.sentence
+    assert "the tokens were rotated since this node's user-data was made" in cycle.message
 
 
 def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_out() -> None:
@@ -343,7 +343,7 @@ def test_a_node_that_was_forgotten_is_admitted_anew() -> None:
     for _ in range(5):
         cycles(world)
     cycle = run_cycle(again.spec, again.host, STEPS, lambda _: None)
-    assert "a machine named worker21 has a token already" in cycle.sentence
+    assert "a machine named worker21 has a token already" in cycle.message
     command, lines = rotation(world)
     command.forget("worker21")
     name = "nodeagent-demo-node-worker21"

@@ -26,7 +26,7 @@ from nodeagent.converge.plan import Step, change
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Container
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.worker_requests import EngineRequest
 from nodeagent.steps.swarm import step as swarm
 from tests.unit.fakes import World, make_spec
@@ -299,11 +299,7 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
         "converge/cluster_changes.py",
         "steps/swarm/manage_members.py",
     }
-    tree = ast.parse(SOURCES["agent/main_loop.py"])
-    [watch] = [
-        node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "watch"
-    ]
-    assert "notify" not in ast.unparse(watch)
+    assert "notify" not in SOURCES["agent/watchers.py"]
 
 
 def test_every_module_says_what_it_is() -> None:
@@ -363,6 +359,7 @@ SAMPLES: dict[object, object] = {
     NodeTokens: NodeTokens(Secret(CANARY), {"generation": Secret(CANARY)}),
     ServerSecrets: ServerSecrets(Secret(CANARY), ("PEM",), {"ca": (Secret(CANARY),)}),
     Spec: make_spec(),
+    NodeSpec: make_spec(),
     Change: PullImage("image:1"),
 }
 

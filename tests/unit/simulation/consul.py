@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 NODE_ID = paths.CONSUL_DATA / "node-id"
 
 #: In a transaction. A key that is set by itself may be so long, too.
-_MOST_BYTES = 512 * 1024
+_MAX_BYTES = 512 * 1024
 
 _SERVICES = paths.CONSUL_DATA / "services"
 
@@ -499,7 +499,7 @@ class FakeConsul:
         self._require(f"service:{definition['Name']}", "write")
         self.containers[definition["ID"]] = definition
 
-    def vouch(self, service_id: str, health: Health, note: str) -> None:
+    def update_ttl_check(self, service_id: str, health: Health, note: str) -> None:
         self._require(f"service:{service_id.removeprefix(SERVICE_ID_PREFIX)}", "write")
         service = self.registered.get(service_id)
         if service is None or not service.ttl_s:
@@ -519,7 +519,7 @@ class FakeConsul:
 
     def transact(self, *ops: Op) -> bool:
         values = sum(len(op.value.encode()) for op in ops) * 4 // 3  # in base64
-        if values + sum(len(json.dumps(op.key)) for op in ops) > _MOST_BYTES or len(ops) > 64:
+        if values + sum(len(json.dumps(op.key)) for op in ops) > _MAX_BYTES or len(ops) > 64:
             raise HostError("write to", "Consul", "413 Request body too large")
         for op in ops:
             level = "read" if op.verb.startswith("check") else "write"

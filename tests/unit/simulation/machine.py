@@ -11,7 +11,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_runtime
 from nodeagent.steps.node import dns
 from nodeagent.steps.node.kernel import CGROUP, SWAP_V2
@@ -41,7 +41,7 @@ class Machine:
     situation and to look at the outcome.
     """
 
-    def __init__(self, world: World, spec: Spec, name: str, address: str) -> None:
+    def __init__(self, world: World, spec: NodeSpec, name: str, address: str) -> None:
         self.world = world
         self.given_spec = spec
         self.name = name
@@ -100,12 +100,12 @@ class Machine:
         )
 
     @property
-    def spec(self) -> Spec:
+    def spec(self) -> NodeSpec:
         """The spec as the agent would have it now, with what runs Consul."""
-        return consul_runtime.choose(self.given_spec, self.host)
+        return NodeSpec(consul_runtime.choose(self.given_spec, self.host))
 
     @spec.setter
-    def spec(self, spec: Spec) -> None:
+    def spec(self, spec: NodeSpec) -> None:
         if spec.consul.runtime == "unit":
             spec = replace(spec, consul=replace(spec.consul, runtime="container"))
         self.given_spec = spec

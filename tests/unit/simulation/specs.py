@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from nodeagent.spec.spec import Spec, parse
+from nodeagent.spec.spec import NodeSpec, Spec, parse
 
 #: A node.yaml for the only server of a cluster without keys and certificates.
 SPEC = """\
@@ -17,7 +17,7 @@ security: off
 """
 
 
-def make_spec(role: str = "server", **changes: object) -> Spec:
+def make_spec(role: str = "server", **changes: object) -> NodeSpec:
     """Return the spec of a node in a secured cluster of three servers.
 
     `changes` replaces or adds keys of node.yaml; each value is written there as it is.
@@ -35,5 +35,5 @@ def make_spec(role: str = "server", **changes: object) -> Spec:
 
 
 @functools.cache
-def _parse_once(text: str) -> Spec:
-    return parse(text, "test", Spec)
+def _parse_once(text: str) -> NodeSpec:
+    return NodeSpec(parse(text, "test", Spec))

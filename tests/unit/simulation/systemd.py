@@ -45,7 +45,7 @@ class FakeSystemd:
             paths.ENGINE_UNIT: Unit("loaded", "active", "run-0", "enabled"),
             paths.SYSTEM_ENGINE_UNIT: Unit("loaded", "inactive", "", "disabled"),
             paths.CONSUL_UNIT: Unit("loaded", "inactive", "", "disabled"),
-            paths.GUARD_UNIT: Unit("loaded", "inactive", "", "disabled"),
+            paths.METADATA_BLOCK_UNIT: Unit("loaded", "inactive", "", "disabled"),
             paths.GRUB_UNIT: Unit("loaded", "inactive", "", "static"),
             paths.UPDATE_UNIT: Unit("loaded", "inactive", "", "static"),
             paths.DNS_UNIT: Unit("loaded", "inactive", "", "disabled"),
@@ -142,7 +142,7 @@ class FakeSystemd:
         if not unit.exists:
             return
         self.units[name] = replace(unit, active="inactive")
-        if name == paths.GUARD_UNIT:
+        if name == paths.METADATA_BLOCK_UNIT:
             self.machine.network.guard_rules = ()
         elif name == paths.DNS_UNIT:
             self.machine.network.has_dns_address = False
@@ -165,7 +165,7 @@ class FakeSystemd:
         elif name == paths.ENGINE_UNIT:
             self.machine.engine.read_options(is_start=True)
             self.machine.engine.read_membership()
-        elif name == paths.GUARD_UNIT:
+        elif name == paths.METADATA_BLOCK_UNIT:
             self.machine.network.guard_rules = metadata_block.ROUTING_RULES
         elif name == paths.UPDATE_UNIT:
             Updating(self.machine.spec, self.machine.host, self.machine.updater).run()

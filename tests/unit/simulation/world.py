@@ -12,7 +12,7 @@ from typing import ParamSpec
 from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Entry, Policy, Token
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.acl import ANONYMOUS, MANAGEMENT, MASTER
 from tests.unit.simulation.certificates import PKI
 from tests.unit.simulation.machine import Machine
@@ -66,7 +66,7 @@ class World:
 
     # Machines.
 
-    def machine(self, spec: Spec, address: str) -> Machine:
+    def machine(self, spec: NodeSpec, address: str) -> Machine:
         """Add a machine; its name is its role and the last part of its address, as `server11`."""
         name = f"{spec.role}{address.rpartition('.')[2]}"
         machine = Machine(self, spec, name, address)

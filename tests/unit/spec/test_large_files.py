@@ -14,7 +14,7 @@ from nodeagent.spec import engine_options, spec
 
 LARGER = 8  # times as large
 # Of the times, which differ by a half from run to run; what grows with the square takes 64 times.
-MOST_TIMES = 4 * LARGER
+MAX_TIMES = 4 * LARGER
 LONGEST = 300  # characters of what is wrong
 
 
@@ -89,4 +89,4 @@ def test_the_time_grows_with_the_size_alone(name: str) -> None:
     small, large = text_of(size), text_of(LARGER * size)
     assert len(read(large)) <= LONGEST
     least_s = 0.001  # below it, the clock says little
-    assert seconds(read, large) <= MOST_TIMES * max(seconds(read, small), least_s)
+    assert seconds(read, large) <= MAX_TIMES * max(seconds(read, small), least_s)

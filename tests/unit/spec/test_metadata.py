@@ -12,8 +12,8 @@ from nodeagent import paths
 from nodeagent.cli import main
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine.model import Droplet, Interface
-from nodeagent.spec import metadata, secrets
-from nodeagent.steps.node import identity
+from nodeagent.spec import secrets
+from nodeagent.steps.node import identity, node_spec
 from tests.unit.fakes import NOW, PKI, SPEC, Machine, World, make_spec, server_secrets
 
 Out = pytest.CaptureFixture[str]
@@ -88,16 +88,16 @@ def test_what_was_kept_and_cannot_be_read_is_asked_for_again(text: str) -> None:
     host = World().machine(spec, "10.10.0.11")
     host.files.write(paths.METADATA, text, 0o644)
     with pytest.raises(HostError):
-        metadata.settle(spec, host.host)
+        node_spec.with_address(spec, host.host)
     host.metadata.answer = DROPLET
-    assert metadata.settle(spec, host.host).address == "10.10.0.11"
+    assert node_spec.with_address(spec, host.host).address == "10.10.0.11"
 
 
 def test_a_region_is_told_without_a_private_network() -> None:
     spec = make_spec(datacenter="metadata:region")
     machine = World().machine(spec, "10.10.0.11")
     machine.metadata.answer = Droplet("nyc3", "")
-    assert metadata.settle(spec, machine.host).datacenter == "nyc3"
+    assert node_spec.with_address(spec, machine.host).datacenter == "nyc3"
 
 
 def test_a_workers_certificate_names_a_host_all_the_same() -> None:

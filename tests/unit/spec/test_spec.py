@@ -427,7 +427,7 @@ def test_all_mistakes_are_told_at_once() -> None:
     assert [line.split(" ")[1] for line in problems(text)] == ["cluster:", "role:", "engin:"]
     with pytest.raises(SpecError) as caught:
         spec.parse(text, "node.yaml", Spec)
-    assert caught.value.sentence.endswith("dashes (and 2 more: nodeagent validate)")
+    assert caught.value.message.endswith("dashes (and 2 more: nodeagent validate)")
     assert caught.value.exit_code == Exit.BAD_SPEC
 
 

@@ -41,7 +41,7 @@ def take(apt: Path, earlier: Items | None = None) -> Items:
         (b"password = hunter22\n", 0o644, False),
         (b"[Service]\nEnvironment=KEY=hunter2\n", 0o644, False),
         (b"\xff\xfe", 0o644, False),
-        (b"x" * (capture_files.MOST_TEXT_BYTES + 1), 0o644, False),
+        (b"x" * (capture_files.MAX_TEXT_BYTES + 1), 0o644, False),
     ],
     ids=["plain", "private", "url", "named", "environment", "binary", "long"],
 )

@@ -42,8 +42,8 @@ class Node:
     picture: Picture = field(default_factory=lambda: {"iptables": {}})
 
     def context(self, **comparison: Any) -> Context:
-        kept = self.machine.files.read(paths.PICTURES) or ""
-        probes = FakeProbes(files={str(paths.PICTURES): kept}, machine_name=self.name)
+        kept = self.machine.files.read(paths.SNAPSHOTS) or ""
+        probes = FakeProbes(files={str(paths.SNAPSHOTS): kept}, machine_name=self.name)
         context = Context(probes, comparison=Comparison(**comparison))
         context.__dict__.update(spec=self.machine.spec, load_spec=lambda: self.machine.spec)
         self.monkeypatch.setattr(baseline_diff, "take", lambda _view: self.picture)
@@ -66,7 +66,7 @@ class Node:
 
     @property
     def album(self) -> Album:
-        return Album.parse(self.machine.files.read(paths.PICTURES))
+        return Album.parse(self.machine.files.read(paths.SNAPSHOTS))
 
 
 @pytest.fixture

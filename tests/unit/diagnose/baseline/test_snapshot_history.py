@@ -129,7 +129,7 @@ FILE = Item("644 0:0 0a", more="a\n# b\nc\n")
 )
 def test_what_is_said_of_a_file(after: Item | None, sentence: str) -> None:
     assert (
-        describe_change.sentence(Difference("file", "/etc/f", FILE, after)) == f"/etc/f {sentence}"
+        describe_change.message(Difference("file", "/etc/f", FILE, after)) == f"/etc/f {sentence}"
     )
 
 
@@ -149,5 +149,5 @@ def test_a_sketch_has_no_text_and_nothing_of_one_machine_or_secret() -> None:
 def test_a_sketch_that_unpacks_to_gigabytes_is_none() -> None:
     text = json.dumps(["worker1", 1, {}, ["x" * 20_000_000]])
     packed = base64.b64encode(zlib.compress(text.encode())).decode()
-    assert len(packed) < peer_baseline.MOST_PACKED_BYTES
+    assert len(packed) < peer_baseline.MAX_PACKED_BYTES
     assert Sketch.parse(packed) is None

@@ -128,10 +128,10 @@ def file(**changes: Any) -> dict[str, Any]:
     return {"consul.files": alter(**changes)}
 
 
-KEYS_DUE = due("secrets", f"write {paths.CONSUL_KEYS}")
-TOKENS_DUE = due("secrets", f"write {paths.CONSUL_TOKENS}")
-CONFIG_DUE = due("consul", f"write {paths.CONSUL_CONFIG}")
-CANDIDATE_DUE = due("consul", f"write {paths.CONSUL_CANDIDATE}")
+KEYS_DUE = due("secrets", f"write {paths.CONSUL_KEYS}", paths.CONSUL_KEYS)
+TOKENS_DUE = due("secrets", f"write {paths.CONSUL_TOKENS}", paths.CONSUL_TOKENS)
+CONFIG_DUE = due("consul", f"write {paths.CONSUL_CONFIG}", paths.CONSUL_CONFIG)
+CANDIDATE_DUE = due("consul", f"write {paths.CONSUL_CANDIDATE}", paths.CONSUL_CANDIDATE)
 ISSUE = "issue a certificate for server-d1.server.lab.consul"
 FORGOTTEN = {
     **step("members", "done"),
@@ -271,20 +271,20 @@ ON_THIS_NODE = (
         "not-yet",
         "consul.tls",
         "not valid yet",
-        due("secrets", f"{ISSUE}: the one here is not valid yet"),
+        due("secrets", f"{ISSUE}: the one here is not valid yet", paths.CONSUL_CERTIFICATE),
     ),
     Case("other-key", "consul.tls", "has no key, or another", file(certificate__has_key=False)),
     Case(
         "other-ca",
         "consul.tls",
         "of another CA",
-        due("secrets", f"{ISSUE}: the one here is of another CA"),
+        due("secrets", f"{ISSUE}: the one here is of another CA", paths.CONSUL_CERTIFICATE),
     ),
     Case(
         "other-names",
         "consul.tls",
         "names another server",
-        due("secrets", f"{ISSUE}: the one here names another server"),
+        due("secrets", f"{ISSUE}: the one here names another server", paths.CONSUL_CERTIFICATE),
     ),
     Case(
         "unreadable",
@@ -293,7 +293,7 @@ ON_THIS_NODE = (
         {
             **down("==> Failed to load cert/key pair: open /consul/config/node.pem: no such file"),
             **file(certificate=None),
-            **due("secrets", f"{ISSUE}: there is none"),
+            **due("secrets", f"{ISSUE}: there is none", paths.CONSUL_CERTIFICATE),
         },
     ),
     Case(
@@ -360,7 +360,7 @@ ON_THIS_NODE = (
         "consul.tls",
         "ca.pem",
         down("==> Couldn't parse PEM -----BEGIN CERTIFICATE-----")
-        | due("secrets", f"write {paths.CONSUL_AUTHORITIES}"),
+        | due("secrets", f"write {paths.CONSUL_AUTHORITIES}", paths.CONSUL_AUTHORITIES),
     ),
     Case(
         "lost",
@@ -456,7 +456,12 @@ ON_THIS_NODE = (
         "another Consul runs here already: node server-d1",
         {
             "steps": [
-                step("consul", "blocked", "another Consul runs here already: node server-d1")
+                step(
+                    "consul",
+                    "blocked",
+                    "another Consul runs here already: node server-d1",
+                    "other-consul-running",
+                )
             ],
             "consul.status": alter(status="restarting", restarts=7),
             **log(START + 'listen tcp 127.0.0.1:8500: bind: address already in use"'),
@@ -532,6 +537,7 @@ CLUSTER = (
                     "secrets",
                     "blocked",
                     f"Consul keeps other gossip keys in {paths.CONSUL_KEYRING}",
+                    "other-gossip-key",
                 )
             ]
         },

@@ -342,6 +342,7 @@ CONFIG = (
             "blocked",
             "the Engine is back on its last good options, because it does not run with those of "
             f"{paths.SPEC}: invalid bip",
+            code="options-rolled-back",
         ),
     ),
     Case("unread", "eng.cfg.drift", "has not read it since", {"engine.file": fresh(mtu=1400)}),

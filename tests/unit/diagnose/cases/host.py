@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
+from nodeagent import paths
 from nodeagent.diagnose.facts.boltdb_files import CONSUL
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
@@ -28,9 +29,9 @@ def at(*keys: str, **values: Any) -> Change:
     return change
 
 
-def paused_at(name: str, state: str, sentence: str) -> dict[str, Any]:
+def paused_at(name: str, state: str, sentence: str, **about: str) -> dict[str, Any]:
     """What a step says of a node whose agent is paused."""
-    return {"steps": [step(name, state, sentence)], "agent": with_(is_paused=True)}
+    return {"steps": [step(name, state, sentence) | about], "agent": with_(is_paused=True)}
 
 
 def deleted(**values: Any) -> dict[str, Any]:
@@ -291,7 +292,12 @@ CASES = (
             "clock": with_(is_synced=True),
             "host.kernel": modules(),
             "steps": [
-                step("kernel", "done", "memory accounting is off (cgroup v2) until the next reboot")
+                step(
+                    "kernel",
+                    "done",
+                    "memory accounting is off (cgroup v2) until the next reboot",
+                    "memory-accounting-off",
+                )
             ],
         },
     ),
@@ -301,7 +307,12 @@ CASES = (
         "swap accounting is off",
         {
             "steps": [
-                step("kernel", "done", "swap accounting is off (cgroup v1) and cannot be turned on")
+                step(
+                    "kernel",
+                    "done",
+                    "swap accounting is off (cgroup v1) and cannot be turned on",
+                    "swap-accounting-off",
+                )
             ]
         },
     ),
@@ -565,7 +576,12 @@ CASES = (
         "home",
         "host.dns",
         "169.254.53.53 is gone",
-        paused_at("dns", "due", "restart nodeagent-dns.service: 169.254.53.53 is gone"),
+        paused_at(
+            "dns",
+            "due",
+            "restart nodeagent-dns.service: 169.254.53.53 is gone",
+            subject=str(paths.UNITS / paths.DNS_UNIT),
+        ),
     ),
     Case(
         "not-routed",
@@ -575,13 +591,14 @@ CASES = (
             "dns",
             "due",
             "restart nodeagent-dns.service: systemd-resolved.service was not told of consul",
+            subject=str(paths.UNITS / paths.DNS_UNIT),
         ),
     ),
     Case(
         "order",
         "host.dns",
         "write /etc/resolv.conf",
-        paused_at("dns", "due", "write /etc/resolv.conf"),
+        paused_at("dns", "due", "write /etc/resolv.conf", subject="/etc/resolv.conf"),
     ),
     Case(
         "database-cut-off",

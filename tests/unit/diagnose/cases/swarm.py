@@ -184,14 +184,22 @@ CASES = (
         "missing",
         "swarm.containers",
         "run container swarm-join",
-        due("swarm", "run container swarm-join (swarm:1.2.9) in the System Engine"),
+        due(
+            "swarm",
+            "run container swarm-join (swarm:1.2.9) in the System Engine",
+            code="container-not-running",
+        ),
         role="classic",
     ),
     Case(
         "stopped",
         "swarm.containers",
         "start container swarm-manager",
-        due("swarm", "start container swarm-manager in the System Engine"),
+        due(
+            "swarm",
+            "start container swarm-manager in the System Engine",
+            code="container-not-running",
+        ),
         role="classic",
     ),
     Case(

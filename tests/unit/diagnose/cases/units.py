@@ -37,13 +37,14 @@ def stuck(node: str, **step: str) -> dict[str, Any]:
     return {"status": change}
 
 
-def step(name: str, state: str, sentence: str = "") -> dict[str, str]:
-    return {"name": name, "state": state, "sentence": sentence, "fix": ""}
+def step(name: str, state: str, sentence: str = "", code: str = "") -> dict[str, str]:
+    return {"name": name, "state": state, "sentence": sentence, "fix": "", "code": code}
 
 
-def due(name: str, sentence: str) -> dict[str, Any]:
+def due(name: str, sentence: str, subject: object = "", code: str = "") -> dict[str, Any]:
     """A paused node, on which a step has this to change."""
-    return {"agent": with_(is_paused=True), "steps": [step(name, "due", sentence)]}
+    row = {**step(name, "due", sentence, code), "subject": str(subject)}
+    return {"agent": with_(is_paused=True), "steps": [row]}
 
 
 CASES = (
@@ -229,7 +230,7 @@ CASES = (
         "no-farewell",
         "unit.agent",
         "nodeagent-farewell.service is not active",
-        {"units": with_(**{paths.FAREWELL_UNIT: STOPPED})},
+        {"units": with_(**{paths.SHUTDOWN_DRAIN_UNIT: STOPPED})},
     ),
     Case("disabled", "unit.agent", "is not enabled", {"units": unit(A, UnitFileState="disabled")}),
     Case(
@@ -375,6 +376,7 @@ CASES = (
             "status": with_(
                 state="waiting",
                 sentence="waiting at lock: another nodeagent to finish its round on this machine",
+                code="locked-by-other-process",
             )
         },
     ),

@@ -8,8 +8,10 @@ from dataclasses import replace
 import pytest
 
 from nodeagent import paths
+from nodeagent.converge import pause
+from nodeagent.converge.cycle import Cycle
 from nodeagent.features.backups import retention, status_text
-from nodeagent.features.backups.timer import FIRST_S, Backups
+from nodeagent.features.backups.timer import FIRST_S, BackupTimer
 from nodeagent.machine.model import Op
 from nodeagent.spec import spec
 from nodeagent.steps.records import backup_records
@@ -68,11 +70,11 @@ def starts(machine: Machine, index: Index, minutes: int, **keys: str) -> list[in
     key = Keys(node_spec.key_prefix).backup_index
     ready_cluster_server = machine.world.machines["server11"]
     ready_cluster_server.host.consul.transact(Op("set", key, backup_records.dump(index)))
-    backups = Backups(machine.host)
+    backups = BackupTimer(machine.host)
     started = []
     for minute in range(minutes):
         machine.systemd.executed.clear()
-        backups.settle(node_spec, is_paused=machine.files.exists(paths.PAUSED))
+        backups.after_round(node_spec, Cycle((), pause.describe(machine.files)))
         if machine.systemd.executed:
             started.append(minute)
         machine.host.clock.wait(60)
@@ -154,4 +156,4 @@ def test_a_garbled_record_is_none(text: str) -> None:
     ],
 )
 def test_in_words(summary: Summary, expected: str) -> None:
-    assert status_text.sentence(summary, NOW) == expected
+    assert status_text.message(summary, NOW) == expected

@@ -29,7 +29,7 @@ def test_a_new_server_makes_no_swarm_before_the_backup_is_back() -> None:
 
     def sentence_with(progress: Progress) -> str:
         server.files.write(paths.RESTORE_PROGRESS, backup_records.dump(progress), 0o600)
-        return [cycle(server) for _ in range(4)][-1].sentence
+        return [cycle(server) for _ in range(4)][-1].message
 
     assert sentence_with(Progress("a thing")) == "waiting at quorum: a thing"
     assert [each[-1] for each in server.systemd.executed if "systemd-run" in each] == [

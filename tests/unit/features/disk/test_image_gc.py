@@ -284,7 +284,7 @@ def test_a_worker_removes_on_a_servers_word_and_leaves_no_key() -> None:
     assert worker.engine_images.images == list(IMAGES)
     round_of(server)
     assert "app" not in server.consul.get(key)[key].value
-    assert "no image can go" in round_of(worker).sentence
+    assert "no image can go" in round_of(worker).message
     assert worker.engine_images.images == [TWO, THREE]
     assert round_of(worker).changes == round_of(server).changes == 0
     worker.engine_images.other_bytes = 0
@@ -294,7 +294,7 @@ def test_a_worker_removes_on_a_servers_word_and_leaves_no_key() -> None:
 
 def test_a_paused_node_only_names_the_image() -> None:
     _, server = short_of_space("server12")
-    assert round_of(server, paused="paused").sentence.startswith("remove the image app:1")
+    assert round_of(server, paused="paused").message.startswith("remove the image app:1")
     assert server.engine_images.images == list(IMAGES)
     round_of(server)
     assert server.engine_images.images == [TWO, THREE]
@@ -307,9 +307,7 @@ def test_nothing_goes_while_the_swarm_does_not_answer(monkeypatch: pytest.Monkey
         raise HostError("list", "the services", "the swarm does not have a leader")
 
     monkeypatch.setattr(server.engine, "swarm_services", fail)
-    assert round_of(server).sentence.endswith("no image would go below 20%"), (
-        "it lists none at rest"
-    )
+    assert round_of(server).message.endswith("no image would go below 20%"), "it lists none at rest"
     for machine in (worker, server, worker):
         assert round_of(machine).state == "done"
     assert worker.engine_images.images == list(IMAGES)

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.features.drain.drain_client import Drainer
-from nodeagent.features.drain.on_shutdown import Farewell
+from nodeagent.features.drain.on_shutdown import ShutdownDrain
 from nodeagent.machine.termination_notice import TerminationNotice
 from tests.unit.clusters.native import ready_cluster
 
@@ -24,8 +24,8 @@ class Worker:
         self.drainer = Drainer(self.spec, self.machine.host, "worker21")
         self.notice: TerminationNotice | None = TerminationNotice("it goes")
 
-    def start_agent(self) -> Farewell:
-        farewell = Farewell(self.machine.host, lambda: self.notice)
+    def start_agent(self) -> ShutdownDrain:
+        farewell = ShutdownDrain(self.machine.host, lambda: self.notice)
         farewell.follow(self.spec)
         return farewell
 

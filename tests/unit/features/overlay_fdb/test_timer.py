@@ -5,25 +5,26 @@ from __future__ import annotations
 import pytest
 
 from nodeagent import paths
-from nodeagent.features.overlay_fdb.timer import AGAIN_S, MEND, Rows
+from nodeagent.converge.cycle import Cycle
+from nodeagent.features.overlay_fdb.timer import REPAIR_FDB, RESTART_S, FdbRepairTimer
 from nodeagent.machine.model import Unit
 from tests.unit.fakes import Machine, World, make_spec
 
 RUNS = Unit("loaded", "active")
 
 
-def node(version: str) -> tuple[Machine, Rows]:
+def node(version: str) -> tuple[Machine, FdbRepairTimer]:
     machine = World().machine(make_spec(), "10.10.0.11")
     machine.program.installed_version = version
     machine.files.write(paths.SWARM_MODE, "native\n", None)
-    return machine, Rows(machine.host)
+    return machine, FdbRepairTimer(machine.host)
 
 
-def starts(machine: Machine, rows: Rows, after_s: float = AGAIN_S) -> bool:
+def starts(machine: Machine, rows: FdbRepairTimer, after_s: float = RESTART_S) -> bool:
     machine.systemd.executed.clear()
     machine.host.clock.wait(after_s)
-    rows.follow(make_spec())
-    return any(f"--unit={MEND.unit}" in command for command in machine.systemd.executed)
+    rows.after_round(make_spec(), Cycle(()))
+    return any(f"--unit={REPAIR_FDB.unit}" in command for command in machine.systemd.executed)
 
 
 @pytest.mark.parametrize("version", ["25.0.13", "25.0.16", "29.0.0", "29.0.0-rc.1", "29.8.3+dfsg1"])
@@ -41,7 +42,7 @@ def test_again_when_it_has_ended_but_not_at_once() -> None:
     assert starts(machine, rows)
     assert not starts(machine, rows, after_s=1)
     assert starts(machine, rows)
-    machine.systemd.units[MEND.unit] = RUNS
+    machine.systemd.units[REPAIR_FDB.unit] = RUNS
     assert not starts(machine, rows)
 
 
@@ -57,8 +58,8 @@ def test_not_on_a_paused_node_nor_beside_an_engine_that_was_stopped() -> None:
 def test_it_is_stopped_after_an_upgrade_of_the_engine() -> None:
     machine, rows = node("29.7.2")
     assert starts(machine, rows)
-    machine.systemd.units[MEND.unit] = RUNS
+    machine.systemd.units[REPAIR_FDB.unit] = RUNS
     machine.program.installed_version = "29.9.0"
     machine.systemd.units[paths.ENGINE_UNIT] = Unit("loaded", "active", "another")
     assert not starts(machine, rows)
-    assert not machine.systemd.unit(MEND.unit).is_active
+    assert not machine.systemd.unit(REPAIR_FDB.unit).is_active

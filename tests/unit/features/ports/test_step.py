@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from nodeagent import paths
-from nodeagent.converge.cycle import run_cycle, take_back
+from nodeagent.converge.cycle import run_cycle, undo_steps
 from nodeagent.errors import SpecError
 from nodeagent.features.ports import step as ports
 from nodeagent.machine.model import Unit
@@ -47,7 +47,7 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_taken_back(way: str
     assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
 
     if way == "reset":
-        assert take_back(worker.spec, worker.host, [ports.STEP], lambda _: None).is_ready
+        assert undo_steps(worker.spec, worker.host, [ports.STEP], lambda _: None).is_ready
     else:
         step = replace(ports.STEP, requires=())
         without = replace(worker.spec, ports=Ports())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.features.services.external_dns import Edge
+from nodeagent.features.services.external_dns import ExternalDns
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import make_spec
 
@@ -34,7 +34,7 @@ def test_only_a_node_that_was_told_to_answers() -> None:
         made.append(relay)
         return relay
 
-    edge = Edge(files, make_relay)
+    edge = ExternalDns(files, make_relay)
     edge.follow(make_spec("worker"))
     assert made == [], "it takes no memory where nobody asks"
     edge.follow(CLIENTS)
@@ -49,7 +49,7 @@ def test_only_a_node_that_was_told_to_answers() -> None:
 def test_a_port_that_is_taken_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
     relay = FakeRelay()
     relay.errors = ["Address already in use", "Address already in use"]
-    edge = Edge(ready_cluster().machines["worker21"].files, lambda: relay)
+    edge = ExternalDns(ready_cluster().machines["worker21"].files, lambda: relay)
     for _ in range(3):
         edge.follow(CLIENTS)
     assert [record.levelname for record in caplog.records] == ["WARNING"]

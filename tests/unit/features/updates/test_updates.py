@@ -38,7 +38,7 @@ EDITOR = Upgrade("vim", "9.0", "9.1", is_security=False)
 #: The simulated clocks show a Tuesday, 22:30 UTC.
 OPEN, CLOSED = "22:00-23:00", "23:00-23:30"
 ORDER = ["worker21", "worker22", "server12", "server13", "server11"]  # server11 leads the Swarm
-MOST_ROUNDS = 60
+MAX_ROUNDS = 60
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def open_window(world: World, after_s: float) -> None:
 
 
 def reboot_if_asked(machine: Machine) -> None:
-    if machine.files.exists(paths.REBOOT_ASKED):
+    if machine.files.exists(paths.REBOOT_REQUESTED):
         boot = machine.files.texts[paths.BOOT_ID]
         machine.lose_power()
         machine.files.texts[paths.BOOT_ID] = f"{boot.strip()}+\n"
@@ -114,7 +114,7 @@ def drained(world: World) -> set[str]:
     return swarm.drained
 
 
-def rounds(world: World, most: int = MOST_ROUNDS) -> Iterator[Cycle]:
+def rounds(world: World, most: int = MAX_ROUNDS) -> Iterator[Cycle]:
     """Run rounds of all nodes, and yield each; never is more than one node away."""
     for result in rounds_until_idle(world, most):
         yield result
@@ -126,7 +126,7 @@ def rounds(world: World, most: int = MOST_ROUNDS) -> Iterator[Cycle]:
 def ask(machine: Machine) -> None:
     """Do what `nodeagent update --now` does."""
     machine.clock.t += 1  # since it was typed last
-    machine.files.write(paths.UPDATE_ASKED, str(machine.clock.now()), 0o600)
+    machine.files.write(paths.UPDATE_REQUESTED, str(machine.clock.now()), 0o600)
 
 
 def turn(world: World) -> Turn:
@@ -162,14 +162,14 @@ def test_what_is_due_as_json(
     make_due(world, ENGINE)
     machine = world.machines[name]
     monkeypatch.setattr(update_verb, "need_root", lambda _: None)
-    monkeypatch.setattr(update_verb, "spec_with_updates", lambda: machine.spec)
-    monkeypatch.setattr("nodeagent.machine.adapters.local_host.this_machine", lambda: machine.host)
+    monkeypatch.setattr(update_verb, "spec_with_updates", lambda _host: machine.spec)
+    monkeypatch.setattr("nodeagent.machine.adapters.local_host.local_host", lambda: machine.host)
     assert cli.main(["update", "--json"]) == 0
     printed = capfd.readouterr().out
     assert_fits(json.loads(printed), "update.schema.json")
     assert_golden(f"update.{machine.spec.role}.json", printed)
     assert cli.main(["update", "--json", "--now"]) == Exit.USAGE
-    assert not machine.files.exists(paths.UPDATE_ASKED)
+    assert not machine.files.exists(paths.UPDATE_REQUESTED)
 
 
 def test_one_node_at_a_time_and_the_leader_last() -> None:
@@ -375,7 +375,7 @@ def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() 
     restarts = other.systemd.restarts
     updates = f"{{window: {OPEN}, packages: [engine, security]}}"
     other.spec = make_spec("worker", updates=updates, engine="{log: {max_size: 20m}}")
-    sentences = [cycle(other).sentence for _ in range(5)]
+    sentences = [cycle(other).message for _ in range(5)]
     assert "worker21 to be updated" in sentences[-1]
     assert other.systemd.restarts == restarts
     victim.boot()
@@ -393,8 +393,8 @@ def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> No
     for machine in world.machines.values():
         result = cycle(machine)
         assert result.is_ready
-        assert "updates have stopped: worker21: " in result.sentence
-        assert "No space left on device" in result.sentence
+        assert "updates have stopped: worker21: " in result.message
+        assert "No space left on device" in result.message
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
@@ -410,7 +410,7 @@ def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> No
     assert run_until_updated(world) == ORDER
     for _ in rounds(world, 3):
         pass
-    assert not server.files.exists(paths.UPDATE_ASKED)
+    assert not server.files.exists(paths.UPDATE_REQUESTED)
 
 
 @pytest.mark.parametrize("upgrade", [ENGINE, Upgrade("runc", "1.1", "1.2", is_security=True)])
@@ -419,7 +419,7 @@ def test_an_engine_is_restarted_although_the_unit_was_killed_after_apt(upgrade: 
     before = worker.systemd.unit(paths.ENGINE_UNIT).invocation
     worker.updater.available = [upgrade]
     worker.updater.install([upgrade])
-    worker.files.write(paths.UPDATE_TURN, "1", 0o600)
+    worker.files.write(paths.UPDATE_SLOT, "1", 0o600)
     worker.systemd.begin(paths.UPDATE_UNIT)
     assert worker.systemd.unit(paths.ENGINE_UNIT).invocation != before
     assert (work_of(worker).turn, work_of(worker).due) == (1, ())
@@ -451,7 +451,7 @@ def test_an_engine_that_does_not_start_any_more_stops_it_for_everybody() -> None
         pass
     others = [machine for machine in world.machines.values() if machine is not victim]
     for machine in others:
-        sentence = cycle(machine).sentence
+        sentence = cycle(machine).message
         assert "updates have stopped: worker21: " in sentence
         assert machine.updater.installed == []
     assert drained(world) <= {"worker21"}
@@ -469,7 +469,7 @@ def test_a_node_that_does_not_come_back_is_named_everywhere() -> None:
     for machine in others:
         machine.clock.t += LATE_S
     for _ in range(5):
-        sentences = [cycle(machine).sentence for machine in others]
+        sentences = [cycle(machine).message for machine in others]
     assert all("worker21 has not come back from its update" in text for text in sentences)
     assert not [machine.name for machine in others if machine.updater.installed]
     victim.boot()
@@ -503,7 +503,7 @@ def test_killed_after_every_change(name: str, after: int, death: str) -> None:
     victim = world.machines[name]
     kill = killer(after)
     is_killed = False
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         for machine in world.machines.values():
             try:
                 cycle(machine, kill if machine is victim and not is_killed else None)
@@ -586,7 +586,7 @@ def test_what_an_owner_has_drained_stays_so() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     drained(world).add("worker21")
-    run_until_idle(world, MOST_ROUNDS)
+    run_until_idle(world, MAX_ROUNDS)
     assert not [machine for machine in world.machines.values() if machine.updater.available]
     assert drained(world) == {"worker21"}
 

@@ -15,18 +15,18 @@ from nodeagent.agent.main_loop import Loop
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import Cycle, make, run_cycle
+from nodeagent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.machine.model import Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.leave.departure_state import DepartureState
-from nodeagent.operations.leave.leave_cluster import TURN, diff, leave
+from nodeagent.operations.leave.leave_cluster import ROLE_STEP, diff, leave
 from nodeagent.operations.leave.role_change import change_role
 from nodeagent.spec import secrets
 from nodeagent.steps.node import identity
 from nodeagent.steps.node.identity import former_name
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import classic_cluster, converge_classic
-from tests.unit.clusters.native import MOST_ROUNDS, cluster, converge, cycle
+from tests.unit.clusters.native import MAX_ROUNDS, cluster, converge, cycle
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import PKI, Machine, World, make_spec, server_secrets
 from tests.unit.variants import full
@@ -382,18 +382,18 @@ def depart(
 
 
 def rounds(*acts: Callable[[], object]) -> None:
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         for act in acts:
             act()
 
 
 def leave_cluster(world: World, machine: Machine, *, without_quorum: bool = False) -> Cycle:
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         found = depart(machine, without_quorum=without_quorum)
         if found.is_ready or found.is_blocked:
             return found
         answer(world, machine)
-    raise AssertionError(found.sentence)
+    raise AssertionError(found.message)
 
 
 def assert_gone(world: World, machine: Machine) -> None:
@@ -422,7 +422,7 @@ def test_killed_after_every_change_a_second_leave_finishes(name: str, death: str
     def count(change: Change, host: Host) -> None:
         nonlocal total
         total += 1
-        make(change, host)
+        apply_change(change, host)
 
     world = busy_cluster()
     while not depart(world.machines[name], count).is_ready:
@@ -466,7 +466,7 @@ def test_an_engine_in_a_swarm_of_its_owners_stays_there(name: str) -> None:
     node.engine.swarm_leave()
     node.engine.swarm_init(node.address, {})
     own = node.engine.swarm_id
-    assert "this Engine is in another Swarm" in cycle(node).sentence
+    assert "this Engine is in another Swarm" in cycle(node).message
     assert leave_cluster(world, node, without_quorum=name == "server13").is_ready
     assert node.engine.swarm_id == own
     assert world.swarms[own].drained == set()
@@ -482,7 +482,7 @@ def test_of_three_servers_one_may_go_and_the_next_one_when_told_so() -> None:
     refused = depart(second)
     assert refused.is_blocked
     assert refused.made_changes == 0
-    assert "without server12 there would be 1 Consul servers (server11)" in refused.sentence
+    assert "without server12 there would be 1 Consul servers (server11)" in refused.message
     assert second.files.texts == before
     assert second.systemd.units[paths.AGENT_UNIT].is_active, "it goes on doing its work"
     while not depart(second, without_quorum=True).is_ready:
@@ -499,13 +499,13 @@ def test_without_a_quorum_it_waits_unless_told() -> None:
     found = depart(first)
     assert not found.is_ready
     assert found.made_changes == 0
-    assert found.sentence.endswith("nodeagent leave --without-quorum")
+    assert found.message.endswith("nodeagent leave --without-quorum")
     assert depart(first, without_quorum=True).is_ready
     assert not first.consul_is_up
     assert first.engine.swarm_id == ""
-    kept = first.files.names(paths.ASIDE)
+    kept = first.files.names(paths.QUARANTINE)
     assert len(kept) == 1
-    assert first.files.exists(paths.ASIDE / kept[0] / "raft" / "raft.db")
+    assert first.files.exists(paths.QUARANTINE / kept[0] / "raft" / "raft.db")
 
 
 def test_a_worker_that_is_told_so_leaves_without_a_server_to_help_it() -> None:
@@ -524,7 +524,7 @@ def test_a_worker_that_is_told_so_leaves_without_a_server_to_help_it() -> None:
 def loop(machine: Machine, spec_path: Path, apply: Callable[[Change, Host], None] | None) -> Loop:
     names = [step.name for step in STEPS]
     status = StatusFile(machine.files, machine.clock, 1, machine.name, names)
-    return Loop(machine.host, STEPS, status, spec_path, apply, TURN)
+    return Loop(machine.host, STEPS, status, spec_path, apply, ROLE_STEP)
 
 
 def one_round(
@@ -541,15 +541,15 @@ def one_round(
 
 def turned(world: World, machine: Machine, tmp_path: Path) -> Cycle:
     """Rounds of everybody until this node is ready in its role."""
-    for _ in range(2 * MOST_ROUNDS):
+    for _ in range(2 * MAX_ROUNDS):
         found = one_round(machine, tmp_path)
-        assert "failing" not in [result.state for result in found.results], found.sentence
+        assert "failing" not in [result.state for result in found.results], found.message
         for other in world.machines.values():
             if other is not machine:
                 cycle(other)
         if found.is_ready:
             return found
-    raise AssertionError(found.sentence)
+    raise AssertionError(found.message)
 
 
 def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
@@ -575,7 +575,7 @@ def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
     server.spec = SERVER
     blocked = one_round(server, tmp_path)
     assert blocked.is_blocked
-    assert "nodeagent install --spec" in blocked.sentence
+    assert "nodeagent install --spec" in blocked.message
     assert all(result.state == "done" for result in blocked.results[1:]), "it is a worker meanwhile"
     server.files.write(paths.SECRETS, secrets.dump(server_secrets()).reveal(), 0o600)
     turned(world, server, tmp_path)
@@ -591,7 +591,7 @@ def test_a_server_that_is_needed_stays_one(tmp_path: Path) -> None:
     server = world.machines["server13"]
     server.spec = WORKER
     found = one_round(server, tmp_path)
-    assert found.sentence.startswith("blocked at role: without server13 there would be 1 Consul")
+    assert found.message.startswith("blocked at role: without server13 there would be 1 Consul")
     states = {result.name: result.state for result in found.results}
     assert states["consul"] == states["access"] == "done", "as a server"
     assert server.consul.is_server

@@ -241,7 +241,7 @@ def test_clones_of_a_sealed_machine_join_as_themselves() -> None:
     converge(world)
     assert world.duplicate_starts == []
     assert len({clone.consul.node_id for clone in clones}) == len(clones)
-    assert not any(clone.files.exists(paths.ASIDE) for clone in clones), "nothing was copied"
+    assert not any(clone.files.exists(paths.QUARANTINE) for clone in clones), "nothing was copied"
 
 
 @pytest.mark.parametrize(
@@ -250,7 +250,7 @@ def test_clones_of_a_sealed_machine_join_as_themselves() -> None:
         pytest.param(paths.IDENTITY, "{}", "nodeagent leave", id="node"),
         pytest.param(SWARM_STATE, "{}", "docker swarm leave", id="the-owners-swarm"),
         pytest.param(paths.SECRETS, '{"cluster_key": "…"}', "keep one elsewhere", id="last-key"),
-        pytest.param(paths.COLD / "1/raft.db", "", "move it away", id="recovered"),
+        pytest.param(paths.RECOVERY_COPIES / "1/raft.db", "", "move it away", id="recovered"),
     ],
 )
 def test_it_refuses_to_lose_what_nobody_gave_up(path: Path, text: str, fix: str) -> None:
@@ -268,7 +268,7 @@ def test_it_refuses_to_lose_what_nobody_gave_up(path: Path, text: str, fix: str)
 
 def test_all_that_would_be_lost_is_named_at_once() -> None:
     machine = member()
-    machine.files.write(paths.COLD / "1/raft.db", "", 0o600)
+    machine.files.write(paths.RECOVERY_COPIES / "1/raft.db", "", 0o600)
     with pytest.raises(RefusedError, match=r"nodeagent leave; .*/cold .*; .* cluster's key"):
         machine_image.seal(machine.host)
 

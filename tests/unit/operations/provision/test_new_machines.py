@@ -14,7 +14,7 @@ from nodeagent.errors import HostError, UsageError
 from nodeagent.machine.model import Interface, Member, Unit
 from nodeagent.operations.provision import new_machines
 from nodeagent.spec import spec
-from nodeagent.spec.spec import Agent, Cluster, Consul, Spec
+from nodeagent.spec.spec import Agent, Cluster, Consul, NodeSpec
 from tests.unit.fakes import FakeConsul, FakeFiles, FakeWeb, Machine, World, make_spec
 
 PROGRAM = "a release"
@@ -28,7 +28,7 @@ def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeConsul, "members", lambda _: ())
 
 
-def a_server(node: Spec | None = None) -> Machine:
+def a_server(node: NodeSpec | None = None) -> Machine:
     node = node or make_spec()
     machine = World().machine(node, "10.10.0.11")
     text = yaml.safe_dump(spec.dump(node))

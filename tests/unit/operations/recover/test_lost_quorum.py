@@ -16,7 +16,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import make, run_cycle
+from nodeagent.converge.cycle import apply_change, run_cycle
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
@@ -31,19 +31,19 @@ from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, made_once, make
 
 COLD = Path("/var/lib/nodeagent/cold/now")
 WHOSE = SWARM_STATE.with_name("whose")  # a file beside, to tell copies by
-MOST_ROUNDS = 12
+MAX_ROUNDS = 12
 BOTH = ("server12", "server13")
 
 
 def cycles(*machines: Machine) -> list[str]:
     """Have each agent make a round; return the sentences of those that are not ready."""
     results = [run_cycle(machine.spec, machine.host, STEPS, lambda _: None) for machine in machines]
-    return [cycle.sentence for cycle in results if not cycle.is_ready]
+    return [cycle.message for cycle in results if not cycle.is_ready]
 
 
 def converge(world: World) -> None:
     machines = [machine for machine in world.machines.values() if not machine.is_off]
-    for _ in range(MOST_ROUNDS):
+    for _ in range(MAX_ROUNDS):
         not_ready = cycles(*machines)
         if not not_ready:
             return
@@ -75,7 +75,7 @@ def asked(*gone: str, rejoin: bool = False, to: Path = COLD) -> Request:
 
 
 def run(
-    machine: Machine, request: Request, apply: Callable[[Change, Host], None] = make
+    machine: Machine, request: Request, apply: Callable[[Change, Host], None] = apply_change
 ) -> list[str]:
     """Recover, as with `--yes`; return what is printed."""
     lines: list[str] = []
@@ -168,7 +168,7 @@ def test_what_consul_forgets_by_itself_is_not_all() -> None:
     world = cluster()
 
     def apply(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         if isinstance(change, StandAlone):
             world.left_consul |= set(BOTH)
 
@@ -394,7 +394,7 @@ def test_the_agent_does_nothing_meanwhile() -> None:
 
     def apply(change: Change, host: Host) -> None:
         assert survivor.files.is_held(paths.LOCK)
-        make(change, host)
+        apply_change(change, host)
 
     run(survivor, asked(*BOTH), apply)
 
@@ -404,7 +404,7 @@ def test_consul_that_does_not_take_the_lead_ends_it_with_a_sentence() -> None:
     survivor = world.machines["server11"]
 
     def apply(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         if isinstance(change, StandAlone):
             survivor.files.remove(paths.CONSUL_DATA / "raft" / "peers.json")
 
@@ -498,7 +498,7 @@ def test_a_survivor_whose_raft_the_new_leader_does_not_take_begins_anew(
     monkeypatch.setattr(second.consul, "leader", lambda: "")
 
     def apply(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         if isinstance(change, SetAside):
             monkeypatch.undo()
 
@@ -599,7 +599,7 @@ def damage_database(machine: Machine) -> Callable[[Change, Host], None]:
     machine.systemd.failing_units[paths.CONSUL_UNIT] = (DAMAGE, "goroutine 1 [running]:")
 
     def apply(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         if isinstance(change, SetAside):
             del machine.systemd.failing_units[paths.CONSUL_UNIT]
 

@@ -56,7 +56,7 @@ DAY = 86400.0
 
 def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None) -> Cycle:
     result = run_cycle(machine.spec, machine.host, THESE, lambda _: None, apply)
-    pending = Pending.parse(machine.files.read(paths.RESTART_PENDING))
+    pending = Pending.parse(machine.files.read(paths.ENGINE_RESTART_PENDING))
     began_s = machine.systemd.units[paths.ENGINE_UNIT].began_s
     if pending and pending.kind == "restart" and pending.at_s > 0 and began_s <= pending.at_s:
         machine.systemd.restart(paths.ENGINE_UNIT)  # as the step `restart` does with the lock
@@ -72,7 +72,7 @@ def converge(world: World) -> None:
         results = cycles(world)
         if all(result.is_ready and not result.made_changes for result in results):
             return
-    raise AssertionError([result.sentence for result in results])
+    raise AssertionError([result.message for result in results])
 
 
 def add(world: World, role: str, number: int, servers: int = 1) -> Machine:
@@ -714,7 +714,7 @@ def test_a_workers_first_boot_in_order() -> None:
             break
         if machine.consul_is_up:
             cycle_ = run_cycle(machine.spec, machine.host, THESE, lambda _: None)
-            results = {result.name: result.sentence for result in cycle_.results}
+            results = {result.name: result.message for result in cycle_.results}
             steps.append(results["port"])
     assert steps[0] == "this node to be admitted to Consul"
     assert "a server to sign the certificate of its Engine's port" in steps

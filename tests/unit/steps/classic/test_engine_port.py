@@ -10,7 +10,8 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import run_cycle, take_back
+from nodeagent.converge.cycle import run_cycle, undo_steps
+from nodeagent.converge.plan import AnyStep
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Unit, Word
 from nodeagent.machine.protocols import Host
@@ -92,7 +93,7 @@ def plan(machine: Machine) -> list[str]:
 
 def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None) -> str:
     result = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, apply)
-    return next((step.sentence for step in result.results if step.state != "done"), "done")
+    return next((step.message for step in result.results if step.state != "done"), "done")
 
 
 def settled(role: str = "server", **spec: object) -> Machine:
@@ -276,7 +277,7 @@ def socket(active: str, enabled: str = "enabled") -> Alteration:
 
 def stopped_before_a_restart(machine: Machine) -> None:
     socket("inactive")(machine)
-    machine.files.write(paths.RESTART_PENDING, Pending("restart", 9.0).dump(), 0o600)
+    machine.files.write(paths.ENGINE_RESTART_PENDING, Pending("restart", 9.0).dump(), 0o600)
 
 
 NO_FD = [
@@ -470,7 +471,7 @@ def other_cas(machine: Machine) -> None:
 
 
 def waiting_for_a_restart(machine: Machine) -> None:
-    machine.files.write(paths.RESTART_PENDING, Pending("restart", 5.0).dump(), 0o600)
+    machine.files.write(paths.ENGINE_RESTART_PENDING, Pending("restart", 5.0).dump(), 0o600)
 
 
 @pytest.mark.parametrize(
@@ -617,10 +618,9 @@ def test_in_a_native_swarm_it_takes_itself_away(role: str) -> None:
 def test_undo_restarts_the_engine_and_leaves_nothing(role: str) -> None:
     for count in range(40):
         machine = settled(role)
+        steps: tuple[AnyStep, ...] = (engine.STEP, engine_port.STEP)
         undone = tuple(
-            replace(step, requires=(), diff=step.undo, undo=None)
-            for step in (engine.STEP, engine_port.STEP)
-            if step.undo
+            replace(step, requires=(), diff=step.undo, undo=None) for step in steps if step.undo
         )
         try:
             result = run_cycle(machine.spec, machine.host, undone, lambda _: None, killer(count))
@@ -628,12 +628,12 @@ def test_undo_restarts_the_engine_and_leaves_nothing(role: str) -> None:
             machine.systemd.restart(paths.ENGINE_UNIT)
             assert machine.engine_is_up
             assert machine.systemd.port is None or not machine.systemd.port.is_plain
-            result = take_back(machine.spec, machine.host, STEPS[1:], lambda _: None)
+            result = undo_steps(machine.spec, machine.host, STEPS[1:], lambda _: None)
             assert result.is_ready
         else:
             assert count > 8
             break
-        assert result.results[-1].sentence == "the Engine has no port from nodeagent"
+        assert result.results[-1].message == "the Engine has no port from nodeagent"
         assert machine.systemd.port is None
         assert not set(OURS) & {*machine.files.texts, *machine.files.links}
         assert not machine.files.exists(paths.PORT_PENDING)

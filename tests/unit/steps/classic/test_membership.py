@@ -14,7 +14,7 @@ from nodeagent.converge.changes import RunContainer, WriteFile
 from nodeagent.converge.cluster_changes import ReleaseLock
 from nodeagent.errors import Secret
 from nodeagent.machine.model import ContainerState, EngineInfo, Entry, ManagerInfo, SwarmInfo, Unit
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.classic.membership import (
     JOIN,
@@ -39,7 +39,7 @@ ACTIVE = Unit("loaded", "active", "run-0", "enabled")
 HEALTHY = dict.fromkeys(NODES, "Healthy")
 
 
-def running(spec: Spec, **changes: ContainerState) -> dict[str, ContainerState]:
+def running(spec: NodeSpec, **changes: ContainerState) -> dict[str, ContainerState]:
     found = {
         container.name: ContainerState(container.definition, "running")
         for container in container_definitions(spec, "10.10.0.11", "tls", Secret(TOKEN))
@@ -222,25 +222,25 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
         ),
             pytest.param(
             SERVER, replace(PRIMARY, run="2", run_looked_at=None, stranded=("web",)),
-            [f"do write {paths.RESTART_PENDING}", f"do write {paths.STRANDED_SEEN}"],
+            [f"do write {paths.ENGINE_RESTART_PENDING}", f"do write {paths.STOPPED_CONTAINERS_CHECKED}"],
             id="containers-that-did-not-start-with-the-engine",
         ),
         pytest.param(
             SERVER, replace(PRIMARY, run="3", run_looked_at="2", stranded=("web",)),
-            [INTRODUCE, f"do write {paths.STRANDED_SEEN}"], id="one-restart-for-that-in-each-boot",
+            [INTRODUCE, f"do write {paths.STOPPED_CONTAINERS_CHECKED}"], id="one-restart-for-that-in-each-boot",
         ),
         pytest.param(
             WORKER, replace(MEMBER, run="2", run_looked_at=None),
-            [INTRODUCE, f"do write {paths.STRANDED_SEEN}"],
+            [INTRODUCE, f"do write {paths.STOPPED_CONTAINERS_CHECKED}"],
             id="all-containers-started-with-the-engine",
         ),
         pytest.param(
             SERVER, replace(PRIMARY, run="2", registered=frozenset({MY_ENGINE})),
-            [f"do write {paths.STRANDED_SEEN}"], id="no-other-engine-is-there-yet",
+            [f"do write {paths.STOPPED_CONTAINERS_CHECKED}"], id="no-other-engine-is-there-yet",
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: Spec, state: MembershipState, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: MembershipState, plan: list[str]) -> None:
     assert plan_lines(membership.diff(spec, state)) == plan
 
 
@@ -287,8 +287,8 @@ DOUBTS = {
         "it sees none of 3 Engines", 30.0, f"{RESTART}it sees none of 3 Engines",
     ),
 }  # fmt: skip
-REMEMBER = [f"do write {paths.MANAGER_DOUBT}"]
-FORGET = f"do remove {paths.MANAGER_DOUBT}"
+REMEMBER = [f"do write {paths.MANAGER_MISMATCH}"]
+FORGET = f"do remove {paths.MANAGER_MISMATCH}"
 
 
 @pytest.mark.parametrize("name", DOUBTS)
@@ -357,7 +357,9 @@ def test_the_lock_that_is_released_is_the_one_that_was_seen() -> None:
     assert plan_lines(membership.diff(SERVER, renewed)) == REMEMBER, "that one is younger"
 
 
-def definitions(spec: Spec, address: str = "10.10.0.11", tls: str = "t", token: str = TOKEN) -> str:
+def definitions(
+    spec: NodeSpec, address: str = "10.10.0.11", tls: str = "t", token: str = TOKEN
+) -> str:
     return repr(
         [
             container.definition

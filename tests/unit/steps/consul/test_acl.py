@@ -14,7 +14,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import Cycle, make, run_cycle
+from nodeagent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.consul_protocol import ConsulAgent
 from nodeagent.machine.model import ContainerState, Entry, Op, Policy, Service, Token
@@ -58,7 +58,7 @@ def converge(world: World) -> None:
         cycles = [cycle(machine) for machine in world.machines.values()]
         if all(cycle_.is_ready for cycle_ in cycles):
             return
-    raise AssertionError([cycle_.sentence for cycle_ in cycles])
+    raise AssertionError([cycle_.message for cycle_ in cycles])
 
 
 @made_once
@@ -715,7 +715,7 @@ def test_a_second_machine_of_a_name_is_refused_and_the_first_goes_on() -> None:
             last = cycle(machine)
     last = cycle(second)
     assert last.is_blocked
-    assert last.sentence == (
+    assert last.message == (
         f"blocked at access: {NOT_ADMITTED}: {TAKEN}; {READMIT.removeprefix('fix ')}"
     )
     world.machines["worker21"] = first
@@ -781,7 +781,7 @@ def test_nothing_that_is_asked_keeps_servers_from_their_work(attack: Attack) -> 
             STEPS[:5],
             lambda _: None,
         )
-    assert last.is_ready, last.sentence
+    assert last.is_ready, last.message
     assert [token for token in world.tokens.values() if " node worker22 " in token.description]
 
 
@@ -796,7 +796,7 @@ def test_killed_after_every_change_of_an_admission() -> None:
             nonlocal applied
             if applied == after:
                 raise HostError("go on", "here", "killed")
-            make(change, host)
+            apply_change(change, host)
             applied += 1
 
         cycle(server(world), dying)

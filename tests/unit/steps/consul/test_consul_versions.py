@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config, consul_versions
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_state import ConsulState
@@ -48,7 +48,7 @@ def running(version: str, *other_versions: str, **changes: object) -> ConsulStat
     return replace(state, **changes)  # type: ignore[arg-type] # of any field
 
 
-def asking_for(image: str, role: str = "server") -> Spec:
+def asking_for(image: str, role: str = "server") -> NodeSpec:
     return make_spec(role, consul=f"{{image: '{image}'}}")
 
 
@@ -80,7 +80,7 @@ NEW = asking_for("hashicorp/consul:1.20.0")
     ],
 )
 def test_a_server_takes_no_version_that_others_panic_of(
-    spec: Spec, state: ConsulState, plan: list[str]
+    spec: NodeSpec, state: ConsulState, plan: list[str]
 ) -> None:
     assert plan_lines(consul.diff(spec, state)) == plan
 

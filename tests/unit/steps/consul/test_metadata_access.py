@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
-from nodeagent.converge.changes import ReloadUnits
-from nodeagent.spec.spec import Spec
+from nodeagent.converge.changes import DaemonReload
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import metadata_access
 from nodeagent.steps.consul.metadata_access import DROP_IN, MetadataState
 from nodeagent.steps.node.dns import RESOLV_CONF
@@ -23,13 +23,13 @@ ALLOW = [
 ]
 
 
-def machine(spec: Spec, resolv_conf: str = "nameserver 1.1.1.1\n") -> Machine:
+def machine(spec: NodeSpec, resolv_conf: str = "nameserver 1.1.1.1\n") -> Machine:
     made = World().machine(spec, "10.10.0.11")
     made.files.write(RESOLV_CONF, resolv_conf, 0o644)
     return made
 
 
-def joining(entry: str) -> Spec:
+def joining(entry: str) -> NodeSpec:
     return make_spec(join=f"['{entry}']")
 
 
@@ -53,7 +53,7 @@ def test_the_unit_denies_it() -> None:
         pytest.param(make_spec(), "#nameserver 169.254.169.254\n", False, id="no-names"),
     ],
 )
-def test_who_needs_it_gets_it(spec: Spec, resolv_conf: str, is_allowed: bool) -> None:
+def test_who_needs_it_gets_it(spec: NodeSpec, resolv_conf: str, is_allowed: bool) -> None:
     state = metadata_access.observe(machine(spec, resolv_conf).host)
     plan = metadata_access.settle(spec, state)
     assert (plan is not None and plan_lines(plan)) == (ALLOW if is_allowed else False)
@@ -80,6 +80,6 @@ def test_systemd_has_read_it_in_the_end_whenever_the_agent_is_killed(kill_after:
                 break
             each.apply(node.host)
             made_changes += 1
-            if isinstance(each, ReloadUnits):
+            if isinstance(each, DaemonReload):
                 read_by_systemd = node.files.read(paths.CONSUL_DROP_IN)
     assert read_by_systemd == DROP_IN

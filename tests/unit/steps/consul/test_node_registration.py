@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.machine.model import EngineInfo, ManagerInfo, Service, SwarmInfo
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import node_registration
 from nodeagent.steps.consul.node_registration import ServicesState, services_of
 from tests.unit.expect import plan_lines
@@ -23,7 +23,7 @@ ENGINE = EngineInfo(
 )
 
 
-def registered(spec: Spec, engine: EngineInfo = ENGINE) -> dict[str, Service]:
+def registered(spec: NodeSpec, engine: EngineInfo = ENGINE) -> dict[str, Service]:
     return {service.id: service for service in services_of(spec, "10.10.0.11", engine)}
 
 
@@ -33,7 +33,7 @@ PRIMARY = ManagerInfo("primary", "10.10.0.11:4000", {})
 REPLICA = ManagerInfo("replica", "10.10.0.12:4000", {})
 
 
-def classic(manager: ManagerInfo | None, spec: Spec = SERVER) -> ServicesState:
+def classic(manager: ManagerInfo | None, spec: NodeSpec = SERVER) -> ServicesState:
     """A node of a classic Swarm, registered as it was when its manager said this."""
     services = {service.id: service for service in services_of(spec, "10.10.0.11", OLD, manager)}
     return ServicesState("10.10.0.11", OLD, services, is_classic=True, manager=manager)
@@ -118,7 +118,7 @@ DOCKER = "do register service docker-engine in Consul"
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: Spec, state: ServicesState, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: ServicesState, plan: list[str]) -> None:
     assert plan_lines(node_registration.diff(spec, state)) == plan
 
 

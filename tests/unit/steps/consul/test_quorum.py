@@ -10,7 +10,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Member
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import quorum
 from nodeagent.steps.consul.quorum import QuorumState
 from tests.unit.expect import plan_lines
@@ -252,7 +252,7 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
     ],
 )
-def test_plan(spec: Spec, state: QuorumState, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: QuorumState, plan: list[str]) -> None:
     assert plan_lines(quorum.diff(spec, state)) == plan
 
 
@@ -289,7 +289,7 @@ class Refused:
         return "its certificate is refused here: certificate has expired"
 
 
-def refused(consul: Refused, spec: Spec) -> str:
+def refused(consul: Refused, spec: NodeSpec) -> str:
     machine = World().machine(spec, "10.10.0.11")
     host = replace(machine.host, consul=consul)  # type: ignore[arg-type] # a part of one
     return quorum.observe(spec, host).trouble
@@ -324,7 +324,7 @@ def test_a_node_among_servers_that_elect_nobody_looks_at_their_certificates(
         pytest.param(make_spec(), (WORKER,), id="too-few-servers-to-elect-one"),
     ],
 )
-def test_nobody_is_asked_without_need(spec: Spec, others: tuple[Member, ...]) -> None:
+def test_nobody_is_asked_without_need(spec: NodeSpec, others: tuple[Member, ...]) -> None:
     consul = Refused(*others)
     assert refused(consul, spec) == ""
     assert not consul.asked

@@ -450,7 +450,7 @@ def test_a_keyring_with_which_consul_reaches_the_cluster_is_not_to_be_moved_away
     for _ in range(3):
         last = run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
     result_of_secrets = next(result for result in last.results if result.name == "secrets")
-    assert (result_of_secrets.state, result_of_secrets.sentence) == (
+    assert (result_of_secrets.state, result_of_secrets.message) == (
         "blocked",
         "the gossip key of /etc/nodeagent/secrets.json is not this cluster's: Consul reaches the "
         "cluster with the one in /var/lib/nodeagent/consul/data/serf/local.keyring",

@@ -15,7 +15,7 @@ from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.machine.model import ConsulSelf, ContainerState, Unit
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config, secret_files
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_config import render
@@ -291,7 +291,7 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
         ),
     ],
 )  # fmt: skip
-def test_container(spec: Spec, state: ConsulState, plan: list[str]) -> None:
+def test_container(spec: NodeSpec, state: ConsulState, plan: list[str]) -> None:
     assert plan_lines(consul.diff(spec, state)) == plan
 
 
@@ -380,7 +380,7 @@ NOTE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
                      id="foreign-consul-answers-while-ours-starts"),
     ],
 )  # fmt: skip
-def test_binary(spec: Spec, state: ConsulState, plan: list[str]) -> None:
+def test_binary(spec: NodeSpec, state: ConsulState, plan: list[str]) -> None:
     assert plan_lines(consul.diff(spec, state)) == plan
 
 
@@ -392,7 +392,7 @@ def test_binary(spec: Spec, state: ConsulState, plan: list[str]) -> None:
         ("binary", BINARY, ADDRESS),
     ],
 )
-def test_rendered_configuration(name: str, spec: Spec, address: str) -> None:
+def test_rendered_configuration(name: str, spec: NodeSpec, address: str) -> None:
     assert_golden(f"consul.{name}.json", render(spec, address, f"{name}1"))
 
 
@@ -509,7 +509,7 @@ def test_archive_with_a_wrong_digest_is_not_kept() -> None:
     last = cycle(machine)
     assert last.results[-1].state == "failing"
     assert f"could not fetch /media/consul.tar: its sha256 is {IMAGE_DIGEST}, not {DIGEST}" in (
-        last.sentence
+        last.message
     )
     assert not machine.files.exists(paths.IMAGES / DIGEST)
     assert not machine.files.exists(paths.CONSUL_BINARY)
@@ -520,13 +520,13 @@ def test_archive_that_holds_another_image() -> None:
         f"{{archive: /media/consul.tar, sha256: {IMAGE_DIGEST}}}", {"/media/consul.tar": IMAGE_TAR}
     )
     last = cycle(machine)
-    assert "it holds from/archive:1, not hashicorp/consul:1.21" in last.sentence
+    assert "it holds from/archive:1, not hashicorp/consul:1.21" in last.message
     assert not machine.files.exists(paths.CONSUL_BINARY)
 
 
 def test_image_that_no_registry_has() -> None:
     machine = machine_with("{image: 'hashicorp/consul:0.0'}", {})
-    assert "could not pull hashicorp/consul:0.0: 404 Not Found" in cycle(machine).sentence
+    assert "could not pull hashicorp/consul:0.0: 404 Not Found" in cycle(machine).message
 
 
 def test_consul_is_not_restarted_by_a_second_cycle() -> None:
@@ -616,7 +616,7 @@ def test_who_hangs_for_good_is_started_anew_once_and_the_node_goes_on(
     began = machine.clock.t
     machine.hung_programs.add(program)
     while not (last := cycle(machine)).is_ready:
-        assert last.sentence == f"waiting at consul: {program} to {WAITS}"
+        assert last.message == f"waiting at consul: {program} to {WAITS}"
         machine.clock.t += 5
         assert machine.clock.t - began <= HUNG_S + 5
     assert machine.clock.t - began >= HUNG_S

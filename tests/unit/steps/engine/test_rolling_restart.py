@@ -10,7 +10,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change, Reboot, RestartUnit
-from nodeagent.converge.cycle import make, run_cycle
+from nodeagent.converge.cycle import apply_change, run_cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
@@ -142,7 +142,7 @@ def test_plan(state: RestartState, plan: list[str]) -> None:
     "change",
     [
         RestartUnit(paths.ENGINE_UNIT, "daemon.json changed", "session-of-before"),
-        Reboot(paths.REBOOT_ASKED, "for its new command line", "session-of-before"),
+        Reboot(paths.REBOOT_REQUESTED, "for its new command line", "session-of-before"),
     ],
     ids=["restart", "reboot"],
 )
@@ -179,7 +179,7 @@ def test_an_option_changed_everywhere_restarts_one_engine_at_a_time() -> None:
     def watch(machine: Machine) -> None:
         def apply(change: Change, host: Host) -> None:
             restarts = machine.systemd.restarts
-            make(change, host)
+            apply_change(change, host)
             if machine.systemd.restarts > restarts:
                 order.append(machine.name)
                 holders = {e.value for k, e in world.kv.items() if k.endswith("engine-restart")}
@@ -191,7 +191,7 @@ def test_an_option_changed_everywhere_restarts_one_engine_at_a_time() -> None:
     for _ in range(30):
         for machine in nodes:
             watch(machine)
-            waiting = [node for node in nodes if node.files.exists(paths.RESTART_PENDING)]
+            waiting = [node for node in nodes if node.files.exists(paths.ENGINE_RESTART_PENDING)]
             new = [node for node in nodes if node.systemd.restarts > before[node.name]]
             half_way = [node for node in waiting if node in new]
             assert len(half_way) <= 1, "the next goes only when the last is proved"
@@ -220,7 +220,7 @@ def test_in_a_classic_swarm_consul_says_which_managers_answer() -> None:
     world = classic_cluster(workers=1)
     converge_classic(world)
     one, other = world.machines["server11"], world.machines["server13"]
-    one.files.texts[paths.RESTART_PENDING] = DUE.dump()
+    one.files.texts[paths.ENGINE_RESTART_PENDING] = DUE.dump()
     assert dict(rolling_restart.observe(one.spec, one.host).managers) == CLASSIC
     other.system_engine.remove_container("swarm-manager")
     state = rolling_restart.observe(one.spec, one.host)

@@ -14,14 +14,14 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import KEEP_MODE, Change, WriteFile
-from nodeagent.converge.cycle import Apply, Cycle, make, run_cycle
+from nodeagent.converge.cycle import Apply, Cycle, apply_change, run_cycle
 from nodeagent.converge.plan import Plan
 from nodeagent.errors import HostError
 from nodeagent.machine.model import EngineInfo, LogSettings, SwarmInfo, Unit, Word
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json_rules, engine_options
 from nodeagent.spec.engine_options import Options
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback, engine_state
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.engine.engine_state import EngineState
@@ -61,7 +61,7 @@ def test_log_options_of_a_spec_that_says_nothing() -> None:
     assert file_after(FRESH, DEFAULT) == STOCK
 
 
-def shown_to_the_engine(state: EngineState, spec: Spec) -> EngineState:
+def shown_to_the_engine(state: EngineState, spec: NodeSpec) -> EngineState:
     """The same, once the new file was put where the Engine's program can look at it."""
     for change in engine.diff(spec, state).changes:
         if isinstance(change, WriteFile) and change.path == paths.OPTIONS_CANDIDATE:
@@ -69,7 +69,7 @@ def shown_to_the_engine(state: EngineState, spec: Spec) -> EngineState:
     return state
 
 
-def file_after(state: EngineState, spec: Spec) -> Any:
+def file_after(state: EngineState, spec: NodeSpec) -> Any:
     """What daemon.json holds once the step's changes are made; itself if there are none."""
     plan = engine.diff(spec, shown_to_the_engine(state, spec))
     assert not plan.blocked, plan.blocked
@@ -150,7 +150,7 @@ def file_after(state: EngineState, spec: Spec) -> Any:
         ),
     ],
 )  # fmt: skip
-def test_merge(daemon_json: str | None, record: str | None, spec: Spec, expected: Any) -> None:
+def test_merge(daemon_json: str | None, record: str | None, spec: NodeSpec, expected: Any) -> None:
     state = replace(RIGHT, info=None, daemon_json=daemon_json, record=record)
     assert file_after(state, spec) == expected
 
@@ -235,7 +235,7 @@ def json_fault(text: str) -> str:
         ),
     ],
 )  # fmt: skip
-def test_blocked_by_the_owners_file(daemon_json: str, spec: Spec, plan: list[str]) -> None:
+def test_blocked_by_the_owners_file(daemon_json: str, spec: NodeSpec, plan: list[str]) -> None:
     state = replace(RIGHT, daemon_json=daemon_json, record=None)
     assert plan_lines(engine.diff(spec, state)) == plan
 
@@ -475,7 +475,7 @@ Section = Mapping[str, object]
 DEFAULTS: Section = {}
 
 
-def one_server(section: Section) -> Spec:
+def one_server(section: Section) -> NodeSpec:
     return make_spec("server", **{"servers": 1, "join": "[]", **section})
 
 
@@ -492,7 +492,7 @@ def copy_of(machine: Machine) -> Machine:
     return machine.world.copy().machines[machine.name]
 
 
-def cycle(machine: Machine, section: Section, apply: Apply = make) -> Cycle:
+def cycle(machine: Machine, section: Section, apply: Apply = apply_change) -> Cycle:
     return run_cycle(one_server(section), machine.host, STEPS, lambda _: None, apply)
 
 
@@ -501,7 +501,7 @@ def until_ready(machine: Machine, section: Section = DEFAULTS) -> None:
         last = cycle(machine, section)
         if last.is_ready:
             return
-    raise AssertionError(last.sentence)
+    raise AssertionError(last.message)
 
 
 def until_idle(machine: Machine, section: Section) -> Cycle:
@@ -519,7 +519,7 @@ def killed_after(machine: Machine, changes: int, section: Section = DEFAULTS) ->
         if left == 0:
             raise Killed
         left -= 1
-        make(change, host)
+        apply_change(change, host)
 
     try:
         for _ in range(5):
@@ -535,7 +535,7 @@ def file_of(machine: Machine) -> Any:
 
 def assert_runs_with_its_file(machine: Machine) -> None:
     assert machine.engine.runs_with == machine.files.texts[paths.DAEMON_JSON]
-    assert machine.files.read(paths.RESTART_PENDING) is None
+    assert machine.files.read(paths.ENGINE_RESTART_PENDING) is None
 
 
 MERGED = {
@@ -655,7 +655,7 @@ def test_a_value_of_the_owner_that_the_spec_comes_to_contradict_is_named() -> No
     before = dict(machine.files.texts)
     last = cycle(machine, {"engine": "{log: {max_file: 7}}"})
     assert last.is_blocked
-    assert 'log-opts max-file is "3" in /etc/docker/daemon.json and "7" by' in last.sentence
+    assert 'log-opts max-file is "3" in /etc/docker/daemon.json and "7" by' in last.message
     assert machine.files.texts == before
 
 
@@ -707,7 +707,7 @@ def test_options_that_the_engine_dies_of_are_taken_back_and_not_tried_again() ->
     for _ in range(6):
         last = cycle(machine, BULKY)
     assert last.is_blocked
-    assert "failed to start daemon: no such network" in last.sentence
+    assert "failed to start daemon: no such network" in last.message
     assert machine.files.texts[paths.DAEMON_JSON] == before
     assert machine.engine_is_up
     assert_runs_with_its_file(machine)
@@ -745,8 +745,8 @@ def test_killed_after_every_change_on_the_way_back(death: str) -> None:
             machine.lose_power()
             machine.boot()
         last = until_idle(machine, BULKY)
-        assert last.is_blocked, (changes, last.sentence)
-        assert machine.files.texts[paths.DAEMON_JSON] == before, (changes, last.sentence)
+        assert last.is_blocked, (changes, last.message)
+        assert machine.files.texts[paths.DAEMON_JSON] == before, (changes, last.message)
         assert machine.engine_is_up, changes
         assert_runs_with_its_file(machine)
         if not died:
@@ -781,7 +781,7 @@ def test_options_are_not_blamed_when_the_engine_does_not_run_with_the_old_ones_e
             machine.boot()
         last = until_idle(machine, BULKY)
         assert last.is_blocked, changes
-        assert f"docker.service fails to start: {words}" in last.sentence, changes
+        assert f"docker.service fails to start: {words}" in last.message, changes
         machine.systemd.failing_units.clear()
         machine.systemd.start(paths.ENGINE_UNIT)  # its owner has mended it
         until_ready(machine, BULKY)
@@ -819,7 +819,7 @@ def test_what_the_engine_says_against_it_is_told_before_anything_is_written() ->
     for _ in range(3):
         last = cycle(machine, BULKY)
     assert last.is_blocked
-    assert "so nothing was changed: invalid CIDR address" in last.sentence
+    assert "so nothing was changed: invalid CIDR address" in last.message
     assert machine.files.texts[paths.DAEMON_JSON] == before[paths.DAEMON_JSON]
     assert machine.systemd.restarts == 0
 
@@ -832,7 +832,7 @@ def test_an_engine_that_takes_the_options_and_does_not_show_them() -> None:
     for _ in range(6):
         last = cycle(machine, {"engine": "{options: {debug: true, bip: 10.99.0.1/16}}"})
     assert last.is_blocked
-    assert "the Engine runs with debug false although" in last.sentence
+    assert "the Engine runs with debug false although" in last.message
     assert machine.files.texts[paths.DAEMON_JSON] == before
     assert_runs_with_its_file(machine)
 
@@ -952,7 +952,7 @@ def without_store(machine: Machine) -> Apply:
     """Let the Engine start again once its store is away."""
 
     def apply(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         if STORE not in machine.files.texts:
             machine.systemd.failing_units.clear()
 
@@ -1000,7 +1000,7 @@ BIP = make_spec(engine="{options: {bip: 10.99.0.1/16}}")
     ],
 )
 def test_what_a_flag_says_is_not_said_again(
-    words: tuple[str, ...], spec: Spec, expected: object
+    words: tuple[str, ...], spec: NodeSpec, expected: object
 ) -> None:
     assert file_after(flagged(*words), spec) == expected
 
@@ -1023,7 +1023,7 @@ def test_what_a_flag_says_is_not_said_again(
     ],
 )  # fmt: skip
 def test_a_flag_that_contradicts_is_named_with_both_places(
-    words: tuple[str, ...], spec: Spec, expected: str
+    words: tuple[str, ...], spec: NodeSpec, expected: str
 ) -> None:
     assert plan_lines(engine.diff(spec, flagged(*words)))[0] == expected
 
@@ -1052,14 +1052,14 @@ def test_a_file_that_could_not_be_written_leaves_nothing_to_be_done_when_it_is_a
     def on_a_full_disk(change: Change, host: Host) -> None:
         if isinstance(change, WriteFile) and change.path == paths.DAEMON_JSON:
             raise HostError("write", change.path, "No space left on device")
-        make(change, host)
+        apply_change(change, host)
 
     for _ in range(2):
         last = cycle(machine, BULKY, on_a_full_disk)
-    assert "No space left on device" in last.sentence
+    assert "No space left on device" in last.message
     until_ready(machine)
     assert machine.systemd.restarts == restarts
-    assert machine.files.read(paths.RESTART_PENDING) is None
+    assert machine.files.read(paths.ENGINE_RESTART_PENDING) is None
     assert file_of(machine) == MERGED
 
 
@@ -1130,7 +1130,7 @@ def test_options_of_an_engine_in_a_classic_swarm(state: EngineState, expected: o
     assert file_after(state, DEFAULT) == expected
 
 
-def node_yaml(options: str) -> Spec:
+def node_yaml(options: str) -> NodeSpec:
     return make_spec(engine=f"{{options: {options}}}")
 
 
@@ -1181,7 +1181,7 @@ def node_yaml(options: str) -> Spec:
     ],
 )  # fmt: skip
 def test_what_contradicts_a_classic_swarm_is_named(
-    state: EngineState, spec: Spec, expected: str
+    state: EngineState, spec: NodeSpec, expected: str
 ) -> None:
     assert plan_lines(engine.diff(spec, state))[0] == f"block {expected}"
 

@@ -19,7 +19,7 @@ from nodeagent.converge.cycle import StepResult, run_cycle
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.spec import Spec, dump, parse
+from nodeagent.spec.spec import NodeSpec, Spec, dump, parse
 from nodeagent.steps.node import identity, kernel
 from nodeagent.steps.node.kernel import (
     ASKED,
@@ -308,7 +308,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
     ],
 )
-def test_plan(spec: Spec, state: KernelState, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: KernelState, plan: list[str]) -> None:
     assert plan_lines(kernel.diff(spec, state)) == plan
 
 
@@ -443,19 +443,19 @@ class Droplet(Machine):
 
     @property
     def is_going_down(self) -> bool:
-        return paths.REBOOT_ASKED in self.files.texts
+        return paths.REBOOT_REQUESTED in self.files.texts
 
     def reboot(self) -> None:
         self.lose_power()
         self.boot()
 
     def cycle(
-        self, spec: Spec = SPEC, apply: Callable[[Change, Host], None] | None = None
+        self, spec: NodeSpec = SPEC, apply: Callable[[Change, Host], None] | None = None
     ) -> StepResult:
         steps = (identity.STEP, kernel.STEP)
         return run_cycle(spec, self.host, steps, lambda _: None, apply).results[1]
 
-    def converge(self, spec: Spec = SPEC) -> StepResult:
+    def converge(self, spec: NodeSpec = SPEC) -> StepResult:
         """Until the step is done, through as many reboots as it asks for."""
         for _ in range(8):
             result = self.cycle(spec)
@@ -498,12 +498,12 @@ def test_a_machine_ends_right_after_at_most_one_reboot(
     machine: Callable[[], Droplet], reboots: int, sentence: str
 ) -> None:
     droplet = machine()
-    assert droplet.converge().sentence == sentence
+    assert droplet.converge().message == sentence
     assert len(droplet.reboots_asked_in) == reboots
     for _ in range(3):  # and whoever reboots it later, nothing more is done
         droplet.reboot()
         before = dict(droplet.files.texts)
-        assert droplet.cycle().sentence == sentence
+        assert droplet.cycle().message == sentence
         assert droplet.files.texts == before
     assert len(droplet.reboots_asked_in) == reboots
 
@@ -549,8 +549,8 @@ def test_killed_at_any_change_there_is_one_reboot_at_most(
     result = droplet.converge()
     # In one boot it may be asked for twice, which is one reboot to systemd.
     assert len(set(droplet.reboots_asked_in)) <= 1
-    assert sentence in result.sentence
-    assert result.sentence == ALL_ON or "cannot be turned on" in result.sentence
+    assert sentence in result.message
+    assert result.message == ALL_ON or "cannot be turned on" in result.message
 
 
 def test_four_changes_lead_to_the_reboot() -> None:
@@ -574,7 +574,7 @@ def test_power_lost_while_update_grub_writes() -> None:
     droplet.boots_grub = False
     droplet.reboot()
     droplet.boots_grub = True
-    assert droplet.converge().sentence == ALL_ON
+    assert droplet.converge().message == ALL_ON
     assert len(droplet.reboots_asked_in) == 1
 
 
@@ -588,7 +588,7 @@ def test_a_refused_reboot_fails_the_step_and_is_asked_for_again() -> None:
     assert droplet.cycle().state == "failing"
     assert not droplet.is_going_down
     droplet.systemd.reboot = allowed  # type: ignore[method-assign]
-    assert droplet.converge().sentence == ALL_ON
+    assert droplet.converge().message == ALL_ON
 
 
 def test_a_failing_update_grub_does_not_hold_up_the_node() -> None:
@@ -596,7 +596,7 @@ def test_a_failing_update_grub_does_not_hold_up_the_node() -> None:
     droplet.systemd.failing_units[paths.GRUB_UNIT] = ("no device",)
     assert droplet.cycle().state == "failing"
     result = droplet.cycle()
-    assert (result.state, result.sentence) == (
+    assert (result.state, result.message) == (
         "done",
         "memory accounting is off (cgroup v2) and cannot be turned on: "
         "update-grub fails (systemctl status nodeagent-grub.service)",
@@ -609,32 +609,32 @@ def test_a_grub_cfg_that_nothing_is_made_of_is_made_once() -> None:
     droplet.has_generator = False
     result = droplet.cycle()
     assert result.state == "done"
-    assert "update-grub ignores" in result.sentence
+    assert "update-grub ignores" in result.message
     assert droplet.reboots_asked_in == []
 
 
 def test_cloud_init_is_not_cut_off() -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[paths.CLOUD_INIT_ENABLED] = ""
-    assert droplet.cycle().sentence == "cloud-init to end, before the reboot that turns it on"
+    assert droplet.cycle().message == "cloud-init to end, before the reboot that turns it on"
     assert droplet.files.read(paths.KERNEL_REBOOT) is None
     droplet.files.texts[paths.CLOUD_INIT_RESULT] = "{}"
-    assert droplet.converge().sentence == ALL_ON
+    assert droplet.converge().message == ALL_ON
 
 
 def test_a_reboot_left_to_the_owner_turns_it_on() -> None:
     droplet = Droplet(debian_13)
-    assert droplet.converge(NEVER).sentence.endswith("which the spec leaves to you")
+    assert droplet.converge(NEVER).message.endswith("which the spec leaves to you")
     assert not droplet.files.exists(paths.KERNEL_REBOOT)
     droplet.reboot()
-    assert droplet.converge(NEVER).sentence == ALL_ON
+    assert droplet.converge(NEVER).message == ALL_ON
     assert droplet.reboots_asked_in == []
 
 
 def test_a_node_of_a_classic_swarm_reboots_when_it_is_its_turn() -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[paths.SWARM_MODE] = "classic\n"
-    assert droplet.converge().sentence.endswith("until the reboot that turns it on")
+    assert droplet.converge().message.endswith("until the reboot that turns it on")
     assert droplet.reboots_asked_in == []
 
 
@@ -655,7 +655,7 @@ def test_what_was_put_into_grub_is_taken_out_again_whenever_it_dies() -> None:
             undone(droplet, changes_before_death)
         droplet.lose_power()
         droplet.boot()
-        assert undone(droplet).sentence == "the kernel's command line has nothing from nodeagent"
+        assert undone(droplet).message == "the kernel's command line has nothing from nodeagent"
         assert not droplet.files.exists(paths.GRUB_DROP_IN)
         assert not droplet.files.exists(paths.KERNEL_REBOOT)
 
@@ -676,7 +676,7 @@ def undone(droplet: Droplet, die_after: int = 99) -> StepResult:
 def test_a_container_is_known_by_its_mark(mark: str) -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[Path(mark)] = ""
-    assert droplet.cycle().sentence.endswith("a container has its host's kernel")
+    assert droplet.cycle().message.endswith("a container has its host's kernel")
     assert not droplet.files.exists(paths.GRUB_DROP_IN)
 
 
@@ -684,7 +684,7 @@ def test_a_container_is_known_by_its_mark(mark: str) -> None:
 def test_a_machine_that_grub_does_not_boot_is_left_alone(missing: Path) -> None:
     droplet = Droplet(debian_13)
     del droplet.files.texts[missing]
-    assert "there is no GRUB here" in droplet.cycle().sentence
+    assert "there is no GRUB here" in droplet.cycle().message
     assert not droplet.files.exists(paths.GRUB_DROP_IN)
 
 

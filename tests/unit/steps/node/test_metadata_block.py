@@ -169,7 +169,7 @@ def test_what_somebody_removed_is_put_back(left: tuple[Rule, ...]) -> None:
 
 def test_a_unit_that_fails_says_why() -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
-    machine.systemd.failing_units[paths.GUARD_UNIT] = WHY
+    machine.systemd.failing_units[paths.METADATA_BLOCK_UNIT] = WHY
     with pytest.raises(HostError, match=r"nodeagent-guard\.service"):
         converge(machine)
     assert converge(machine) == FAILS

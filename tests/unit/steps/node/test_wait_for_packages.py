@@ -56,8 +56,8 @@ def test_it_is_undone_or_says_why_not(
     machine.files.texts[PENDING] = ""
     if is_held:
         machine.files.held.add(PENDING)
-    step = Step("engine", (), observe, lambda *_: done(""), undo=lambda _, state: done(state))
-    step = after_packages(step)
+    inner = Step("engine", (), observe, lambda *_: done(""), undo=lambda _, state: done(state))
+    step = after_packages(inner)
     assert step.undo is not None
     line, *_fix = plan_lines(step.undo(machine.spec, step.observe(machine.spec, machine.host)))
     assert line.startswith(plan)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.converge.changes import Change, RestartUnit
-from nodeagent.converge.cycle import make
+from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
 from nodeagent.steps.swarm.hostname_mismatch import MISNAMED_S
 from tests.unit.clusters.native import converge, cycle, ready_cluster
@@ -19,7 +19,7 @@ def restarts_within(world: World, seconds: float, keeps: str = "") -> list[str]:
     reasons = []
 
     def apply(change: Change, host: Host) -> None:
-        make(change, host)
+        apply_change(change, host)
         if isinstance(change, RestartUnit):
             reasons.append(change.reason)
             if keeps:
@@ -48,11 +48,11 @@ def test_a_manager_that_was_taken_for_a_worker(manager: str, restarts: list[str]
     [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
     swarm.mistaken[manager] = "worker21"
     assert names(world).count("worker21") == 2
-    assert cycle(world.machines[manager]).sentence.endswith("the Swarm calls this node worker21")
+    assert cycle(world.machines[manager]).message.endswith("the Swarm calls this node worker21")
     assert restarts_within(world, 3 * MISNAMED_S) == restarts
     assert names(world) == list(world.machines)
     converge(world)
-    assert "calls" not in cycle(world.machines[manager]).sentence
+    assert "calls" not in cycle(world.machines[manager]).message
 
 
 def test_a_name_that_is_wrong_for_a_while_restarts_nothing() -> None:
@@ -72,4 +72,4 @@ def test_a_restart_that_does_not_help_is_not_made_again() -> None:
     assert restarts_within(world, 5 * MISNAMED_S, keeps="box") == ["the Swarm calls this node box"]
     last = cycle(worker)
     assert (last.is_ready, last.is_pending) == (True, False)
-    assert last.sentence.endswith("the Swarm calls this node box")
+    assert last.message.endswith("the Swarm calls this node box")

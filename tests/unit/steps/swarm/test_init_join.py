@@ -19,7 +19,7 @@ from nodeagent.converge.cluster_changes import (
 )
 from nodeagent.converge.plan import Plan
 from nodeagent.machine.model import Entry, Interface, SwarmInfo, SwarmNode
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.swarm_record import Keys
 from nodeagent.steps.swarm import init_join, init_join_state
 from nodeagent.steps.swarm.init_join_state import NativeState
@@ -404,7 +404,7 @@ def without(state: NativeState, key: str) -> NativeState:
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: Spec, state: NativeState, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: NativeState, plan: list[str]) -> None:
     assert plan_lines(init_join.diff(spec, state)) == plan
 
 
@@ -467,7 +467,7 @@ def locked_by(node: str) -> dict[str, Entry]:
     ],
 )
 def test_an_engine_that_is_in_the_swarm_at_another_address(
-    spec: Spec, changes: dict[str, Any], plan: list[str]
+    spec: NodeSpec, changes: dict[str, Any], plan: list[str]
 ) -> None:
     both = {"10.10.0.12:2377": True, "10.10.0.13:2377": True}
     entries = {**TOKENS, KEYS.state: record("published", OTHER, OURS, held=False)}

@@ -11,13 +11,13 @@ import pytest
 
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import Cycle, make, preview, run_cycle
+from nodeagent.converge.cycle import Cycle, apply_change, preview, run_cycle
 from nodeagent.errors import HostError
 from nodeagent.machine import durations
 from nodeagent.machine.model import Entry, Member, Op, Service, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.rotate_keys import Rotation
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records import kv_keys, swarm_record
 from nodeagent.steps.swarm import manage_members
@@ -404,7 +404,7 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: Spec, state: MembersState | None, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: MembersState | None, plan: list[str]) -> None:
     assert plan_lines(manage_members.diff(spec, state)) == plan
 
 
@@ -431,7 +431,7 @@ def rounds(
     made: list[str] = []
 
     def note(change: Change, host: Host) -> None:
-        (apply or make)(change, host)
+        (apply or apply_change)(change, host)
         made.append(str(change))
 
     run_until_idle(world, count, lambda machine: None if machine.is_off else cycle(machine, note))
@@ -458,7 +458,7 @@ def cluster(after: str = "10m", workers: tuple[str, ...] = ("10.10.0.21",)) -> W
 def summary(world: World, name: str = "server11") -> str:
     results = {result.name: result for result in cycle(world.machines[name]).results}
     assert results["members"].state == "done"
-    return results["members"].sentence
+    return results["members"].message
 
 
 def everywhere(world: World, name: str) -> list[str]:
@@ -732,8 +732,8 @@ def test_a_worker_rebuilt_under_its_name_waits_for_one_command() -> None:
     rounds(world, 4)
     blocked = cycle(again)
     assert blocked.is_blocked
-    assert "a machine named worker21 has a token already" in blocked.sentence
-    assert "nodeagent secrets forget" in blocked.sentence
+    assert "a machine named worker21 has a token already" in blocked.message
+    assert "nodeagent secrets forget" in blocked.message
     host = world.machines["server12"].host
     Rotation(SPEC, host, lambda _: None).forget("worker21")
     rounds(world, 8)
@@ -853,7 +853,7 @@ def test_what_fails_here_makes_no_node_unready(monkeypatch: pytest.MonkeyPatch) 
     assert found.is_ready
     assert found.is_pending
     assert (
-        "No cluster leader" in {result.name: result.sentence for result in found.results}["members"]
+        "No cluster leader" in {result.name: result.message for result in found.results}["members"]
     )
 
 

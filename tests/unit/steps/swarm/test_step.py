@@ -10,7 +10,7 @@ from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.machine.model import EngineInfo, Entry, SwarmInfo, Unit
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.swarm import step as swarm
 from nodeagent.steps.swarm.init_join_state import NativeState
@@ -130,7 +130,7 @@ def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: Spec, state: SwarmState, plan: list[str]) -> None:
+def test_plan(spec: NodeSpec, state: SwarmState, plan: list[str]) -> None:
     assert plan_lines(swarm.diff(spec, state)) == plan
 
 
@@ -171,7 +171,7 @@ def test_an_engine_without_consul_runs_with_its_options_all_the_same() -> None:
     assert {name for name, state in states.items() if state != "done"} == {
         *("swarm", "services", "members", "labels", "drain", "restart", "room")
     }
-    assert cycle.sentence.startswith(
+    assert cycle.message.startswith(
         f"blocked at swarm: this node's Engine runs, and can be in no classic Swarm: {NO_CONSUL}; "
     )
     assert KEY not in world.kv, "others may not take from it what the cluster has"
@@ -209,7 +209,7 @@ def test_a_native_node_has_no_leftovers_of_a_classic_swarm(left: tuple[str, ...]
         machine.system_engine.remove_container(name)
     for _ in range(6):
         cycle = once(machine)
-    assert cycle.is_ready, cycle.sentence
+    assert cycle.is_ready, cycle.message
     assert set(machine.system_engine.containers) == {"consul"}
     assert machine.engine.swarm_id
     assert machine.systemd.port is None

@@ -1,0 +1,93 @@
+"""Reports the node's health after each round: to Consul's TTL checks, and for Prometheus."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+
+from nodeagent.agent import metrics
+from nodeagent.agent.status import StatusFile
+from nodeagent.converge.cycle import Cycle
+from nodeagent.errors import HostError
+from nodeagent.machine.model import Health, service_id
+from nodeagent.machine.protocols import Host
+from nodeagent.steps.consul import node_registration
+from nodeagent.steps.consul import step as consul
+from nodeagent.steps.engine import step as engine
+
+log = logging.getLogger(__name__)
+
+REPORT_S = 15.0  # after which the same is reported again; half of the loop's longest sleep
+
+
+@dataclass
+class _LastReport:
+    """What was reported last, and when. Its age shows the reader whether the agent runs."""
+
+    content: object = None
+    sent_at: float = 0.0  # by the monotonic clock
+
+    def is_due(self, content: object, now: float) -> bool:
+        return content != self.content or now - self.sent_at > REPORT_S
+
+
+@dataclass
+class HealthReports:
+    """Reports when there is something new, and else every REPORT_S. Failures are only logged."""
+
+    host: Host
+    _to_consul: _LastReport = field(default_factory=_LastReport)
+    _to_prometheus: _LastReport = field(default_factory=_LastReport)
+    _engine_health: Health = "critical"  # as it was last reported to Consul
+
+    def update_consul(self, cycle: Cycle) -> None:
+        """Update the TTL checks of this node and of its Engine.
+
+        Others read there how the node stands, and take a check that expires for a silent agent.
+        """
+        healths = (_node_health(cycle), self._health_of_engine(cycle))
+        report = (healths, cycle.stable_message)
+        now = self.host.clock.monotonic()
+        if not self._to_consul.is_due(report, now):
+            return
+        if cycle.state_of(consul.STEP) in ("waiting", "failing", "changing"):
+            return  # Consul is known not to answer
+        try:
+            registered = self.host.consul.services()
+            for name, health in zip(node_registration.VOUCHED, healths, strict=True):
+                service = service_id(name)
+                if service in registered:
+                    self.host.consul.update_ttl_check(service, health, cycle.message)
+        except HostError as error:
+            log.debug("%s", error)
+            return
+        self._to_consul = _LastReport(report, now)
+        self._engine_health = healths[1]
+
+    def _health_of_engine(self, cycle: Cycle) -> Health:
+        state = cycle.state_of(engine.STEP)
+        if state == "held":  # nobody has looked
+            return self._engine_health
+        return "passing" if state in ("done", "due") else "critical"
+
+    def write_metrics(self, status: StatusFile) -> None:
+        """Write the metrics if this process is the agent; `apply` writes no status file either."""
+        if status.files is None:
+            return
+        now = self.host.clock.monotonic()
+        body = status.body
+        if not self._to_prometheus.is_due(body["state"], now):
+            return
+        self._to_prometheus = _LastReport(body["state"], now)
+        try:
+            metrics.publish(self.host, status.about, body)
+        except HostError as error:
+            log.debug("%s", error)
+
+
+def _node_health(cycle: Cycle) -> Health:
+    if cycle.is_ready:
+        return "passing"
+    if cycle.is_blocked and not cycle.paused:
+        return "critical"
+    return "warning"

@@ -1,0 +1,81 @@
+"""Threads that wake the agent's loop as soon as something has happened that it has to see to."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
+from nodeagent.errors import HostError
+from nodeagent.machine.model import Callback
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.spec import Spec
+from nodeagent.steps.classic import membership
+from nodeagent.steps.consul import quorum
+from nodeagent.steps.swarm import mode
+
+
+def watch(
+    host: Host, spec: Spec, stop: threading.Event, on_consul_news: Callback
+) -> tuple[threading.Thread, ...]:
+    """Start threads that wake the loop, until `stop`, when something moves that it has to see to.
+
+    That is: the Engine or a container of ours has ended, a routing rule has gone, the cluster's
+    record in Consul has changed, a classic Swarm has another leader, or a new machine's packages
+    are installed. `on_consul_news` is called, too, after an outage of Consul.
+    """
+
+    wake = host.clock.wake
+
+    def on_engine() -> None:
+        host.systemd.watch(paths.ENGINE_UNIT, wake, stop)
+
+    def on_consul() -> None:
+        # A server has to see to everything below the cluster's prefix, a worker only to what
+        # concerns all workers. If it were woken by every other's keys, each node that joins would
+        # have all the others ask Consul.
+        keys = spec.key_prefix if spec.is_server else f"{spec.key_prefix}worker/"
+
+        def wake_all() -> None:
+            wake()
+            on_consul_news()
+
+        host.consul.watch(keys, wake_all, stop)
+
+    def on_primary() -> None:
+        is_classic = False
+        with contextlib.suppress(HostError):  # its program cannot be read: the slow timer is left
+            is_classic = mode.decide(spec, host).is_classic
+        if is_classic:
+            host.consul.watch(membership.LEADER, wake, stop)
+
+    def on_containers() -> None:
+        host.system_engine.watch(wake, stop)
+
+    def on_rules() -> None:
+        host.network.watch_rules(wake, stop)
+
+    def on_packages() -> None:
+        host.files.watch_lock(paths.PACKAGES_PENDING, wake)
+
+    threads = []
+    for watcher in (on_engine, on_consul, on_primary, on_containers, on_rules, on_packages):
+        thread = threading.Thread(target=watcher, name=watcher.__name__, daemon=True)
+        thread.start()
+        threads.append(thread)
+    return tuple(threads)
+
+
+def has_lost_leader(host: Host, cycle: Cycle) -> bool:
+    """Whether Consul had a leader in the last cycle, and has none now.
+
+    No thread can watch for that, because a blocking query goes on waiting when its server is cut
+    off. So the loop asks while it sleeps.
+    """
+    if not cycle.is_ready or cycle.state_of(quorum.STEP) != "done":
+        return False
+    try:
+        return not host.consul.leader()
+    except HostError:
+        return True
