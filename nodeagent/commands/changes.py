@@ -1,4 +1,4 @@
-"""The verb `changes`: what is different on this node from when it was last well."""
+"""The verb `changes`: show how this node differs from when it was last healthy."""
 
 from __future__ import annotations
 
@@ -13,40 +13,75 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import need_root
-from nodeagent.commands.record_baseline import keep, make_context
+from nodeagent.commands.record_baseline import make_context, record_under_lock
 from nodeagent.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.diagnose.baseline.peer_baseline import Sketch
+    from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
     from nodeagent.diagnose.facts import Context
     from nodeagent.machine.model import JsonObject
 
 SPANS_S = {"m": 60, "h": 3600, "d": 86400, "w": 604800}
-NO_PICTURE = (
-    "the agent takes the first picture when the node has been ready for two minutes; "
-    "`nodeagent changes --remember` takes one now"
+NO_SNAPSHOT_HINT = (
+    "the agent takes the first snapshot when the node has been ready for two minutes; "
+    "`nodeagent changes --record-baseline` takes one now"
+)
+#: The names that options had in earlier releases, each with its shortest abbreviation there and
+#: today's name. They still work, and no help, completion or error message shows them.
+FORMER_OPTIONS = (
+    ("--take-back", "--t", "--revert"),
+    ("--remember", "--r", "--record-baseline"),
+    ("--sketch", "--sk", "--digest"),
 )
 
 
 def add_to(verbs: Any) -> None:
     verb = add_verb(verbs, "changes", run, example="sudo nodeagent changes --since 3d")
     verb.add_argument(
-        "--since", type=point_in_time, metavar="TIME", help="a span such as 2h or 3d, or a date"
+        "--since", type=parse_time, metavar="TIME", help="a span such as 2h or 3d, or a date"
     )
     verb.add_argument("--json", action="store_true", help="as JSON")
     verb.usage = "%(prog)s [-h] [--since TIME] [--json] [one other option]"
-    instead = verb.add_mutually_exclusive_group()
-    instead.add_argument(
+    exclusive = verb.add_mutually_exclusive_group()
+    exclusive.add_argument(
         "--cluster", action="store_true", help="the last changes of every node; on a server"
     )
-    add_like_option(instead)
-    instead.add_argument("--sketch", action="store_true", help="print what --like takes")
-    instead.add_argument(
-        "--remember", action="store_true", help="the node is as it should be: compare with this"
+    add_like_option(exclusive)
+    exclusive.add_argument(
+        "--digest", action="store_true", help="print a digest of the baseline, for --like"
     )
-    instead.add_argument(
-        "--take-back", type=Path, metavar="FILE", help="make a file below /etc as it was"
+    exclusive.add_argument(
+        "--record-baseline",
+        action="store_true",
+        help="accept the node as it is now, and compare with that",
     )
+    exclusive.add_argument(
+        "--revert", type=Path, metavar="FILE", help="restore a file below /etc to what it was"
+    )
+    _accept_former_options(verb)
+
+
+def _accept_former_options(verb: Any) -> None:
+    """Have the verb's parser replace FORMER_OPTIONS by today's names before it parses.
+
+    As hidden options of argparse they would appear in its error messages, and `--r` and `--re`
+    would be ambiguous.
+    """
+    parse_known_args = verb.parse_known_args
+
+    def parse_with_current_options(words: list[str], namespace: Any = None) -> Any:
+        return parse_known_args([_with_current_option(word) for word in words], namespace)
+
+    verb.parse_known_args = parse_with_current_options
+
+
+def _with_current_option(word: str) -> str:
+    """Replace a former option in a word, even if it is abbreviated or followed by `=VALUE`."""
+    typed, equals, value = word.partition("=")
+    for former, shortest, current in FORMER_OPTIONS:
+        if typed.startswith(shortest) and former.startswith(typed):
+            return f"{current}{equals}{value}"
+    return word
 
 
 def add_like_option(parser: Any) -> None:
@@ -55,11 +90,11 @@ def add_like_option(parser: Any) -> None:
         "--like",
         type=Path,
         metavar="FILE",
-        help="compare with the node on which `changes --sketch` wrote this; - for stdin",
+        help="compare with the node on which `changes --digest` wrote this; - for stdin",
     )
 
 
-def point_in_time(text: str) -> float:
+def parse_time(text: str) -> float:
     """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
     span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
     if span:
@@ -74,89 +109,95 @@ def point_in_time(text: str) -> float:
     return max(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp(), 1.0)
 
 
-def read_sketch(path: Path) -> Sketch:
-    """Return what `--sketch` printed; raises UsageError when the file is none."""
-    from nodeagent.diagnose.baseline.peer_baseline import Sketch
+def read_digest(path: Path) -> BaselineDigest:
+    """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
+    from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
     from nodeagent.machine.adapters import input_file
 
     try:
-        sketch = Sketch.parse(input_file.decode(input_file.read(path)))
+        digest = BaselineDigest.parse(input_file.decode(input_file.read(path)))
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
         raise UsageError(f"{input_file.name_of(path)}: {reason}") from error
-    if sketch is None:
-        raise UsageError(f"{input_file.name_of(path)}: is not what `changes --sketch` prints")
-    return sketch
+    if digest is None:
+        raise UsageError(f"{input_file.name_of(path)}: is not what `changes --digest` prints")
+    return digest
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0, whatever has changed; with `--remember`, 3 where the node is not well.
+    """Return 0, whatever has changed; with `--record-baseline`, 3 if the node is unhealthy.
 
     Raises HostError where there is nothing to compare with.
     """
     need_root("changes")
-    if arguments.remember:
-        return _remember_as_meant()
-    context = make_context(sibling=read_sketch(arguments.like) if arguments.like else None)
-    if arguments.sketch:
-        print(_own_sketch(context))
-    elif arguments.take_back:
-        print(_take_back(context, arguments.take_back.absolute(), arguments.since))
+    if arguments.record_baseline:
+        return _accept_as_baseline()
+    context = make_context(peer=read_digest(arguments.like) if arguments.like else None)
+    if arguments.digest:
+        print(_own_digest(context))
+    elif arguments.revert:
+        print(_revert(context, arguments.revert.absolute(), arguments.since))
     else:
-        _show(context, arguments)
+        _print_changes(context, arguments)
     return Exit.OK
 
 
-def _remember_as_meant() -> int:
+def _accept_as_baseline() -> int:
+    """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
     from nodeagent.diagnose import diagnose
 
-    verdict = keep(is_meant=True)
+    verdict = record_under_lock(ignores_baseline=True)
     if verdict is not None:
-        print(f"this node is not well: {diagnose.message(verdict)}")
+        print(f"this node is not healthy: {diagnose.message(verdict)}")
         return Exit.BLOCKED
     print("diagnose compares with this node as it is now")
     return Exit.OK
 
 
-def _own_sketch(context: Context) -> str:
-    from nodeagent.diagnose.baseline.peer_baseline import Sketch
+def _own_digest(context: Context) -> str:
+    from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
     from nodeagent.diagnose.facts import baseline_diff
 
-    well = context.once(baseline_diff.well)
-    if not well.at or well.sibling:
-        raise HostError("find", "a picture of this node while it was well", NO_PICTURE)
-    return Sketch(context.probes.hostname(), well.at, well.picture, well.worked).dump()
+    baseline = context.once(baseline_diff.find_baseline)
+    if not baseline.at or baseline.peer:
+        raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
+    return BaselineDigest(
+        context.probes.hostname(), baseline.at, baseline.snapshot, baseline.passed_probes
+    ).dump()
 
 
-def _take_back(context: Context, path: Path, since: float | None) -> str:
-    from nodeagent.diagnose.baseline.revert_file import put_back
+def _revert(context: Context, path: Path, since: float | None) -> str:
+    """Revert a file to the baseline, or to the snapshot at `since`; return what was done."""
+    from nodeagent.diagnose.baseline.revert_file import revert_file
     from nodeagent.diagnose.facts import baseline_diff
     from nodeagent.machine.adapters.local_host import local_host
 
-    album = context.once(baseline_diff.kept_album)
-    at = since or album.well_at
-    if not at or not album.latest:
-        raise HostError("find", "a picture of this node while it was well", NO_PICTURE)
-    return put_back(local_host(), path, album.as_of(at), context.once(baseline_diff.picture_now))
+    history = context.once(baseline_diff.load_history)
+    at = since or history.healthy_at
+    if not at or not history.latest:
+        raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
+    return revert_file(
+        local_host(), path, history.as_of(at), context.once(baseline_diff.current_snapshot)
+    )
 
 
-def _show(context: Context, arguments: argparse.Namespace) -> None:
+def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
     from nodeagent.agent.status import columns
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.redaction import Redactor
     from nodeagent.operations import change_list
 
     if arguments.cluster:
-        nodes = change_list.of_cluster(context, local_host(), arguments.since)
+        nodes = change_list.cluster_changes(context, local_host(), arguments.since)
     else:
-        nodes = [change_list.of_this_node(context, arguments.since)]
+        nodes = [change_list.local_changes(context, arguments.since)]
         if not nodes[0]["since"]:
-            raise HostError("find", "a picture to compare with", NO_PICTURE)
+            raise HostError("find", "a snapshot to compare with", NO_SNAPSHOT_HINT)
     listed: JsonObject = Redactor().value({"schema_version": 1, "nodes": nodes})
     if arguments.json:
         print(json.dumps(listed, indent=2))
         return
     width = max(columns(), 40)
     indent = " " * change_list.TIME_COLUMNS
-    for line in change_list.lines(listed["nodes"]):
+    for line in change_list.format_lines(listed["nodes"]):
         print(textwrap.fill(line, width, subsequent_indent=indent, break_on_hyphens=False))

@@ -4,7 +4,7 @@ The work is done in `diagnose/`, in two parts: facts are collected, and checks j
 options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
 file on any other machine.
 
-The agent asks this verb, too, when its node gets no further (`cause_of_trouble`).
+The agent also runs this verb when its node makes no progress (`diagnose_for_agent`).
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb, seconds
-from nodeagent.commands.changes import add_like_option, read_sketch
+from nodeagent.commands.changes import add_like_option, read_digest
 from nodeagent.errors import Exit, HostError, UsageError
 from nodeagent.machine import json_text, systemd_run
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.findings import Facts, Verdict
 
-POLL_S = 2.0  # between two looks with --wait
-TROUBLE_S = 30  # for the agent's own question, which may not take as long as its watchdog: 60 s
+INTERVAL_S = 2.0  # between two diagnoses with --wait
+AGENT_TIMEOUT_S = 30  # when the agent runs this verb; below its watchdog's 60 s
 
 
 def add_to(verbs: Any) -> None:
@@ -57,7 +57,7 @@ def add_to(verbs: Any) -> None:
         "--wait",
         type=seconds,
         metavar="S",
-        help="repeat until all is well or S seconds have passed",
+        help="repeat until the node is healthy or S seconds have passed",
     )
     verb.add_argument(
         "--fail-on",
@@ -88,7 +88,7 @@ def run(arguments: argparse.Namespace) -> int:
         _print_checks(arguments)
         return Exit.OK
 
-    facts, verdict, took_s = _judge(arguments)
+    facts, verdict, took_s = _collect_and_judge(arguments)
     exit_code = diagnose.EXITS[verdict.outcome]
     if arguments.bundle:
         _write_bundle(arguments.bundle, facts, verdict, took_s)
@@ -124,8 +124,8 @@ def _print_checks(arguments: argparse.Namespace) -> None:
         sys.stdout.write(diagnose.listed())
 
 
-def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
-    """Collect facts and judge them; with `--wait`, until all is well or time has run out.
+def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
+    """Collect facts and judge them; with `--wait`, until the node is healthy or time runs out.
 
     Return the last facts, their verdict, and how many seconds both took. While it waits, each new
     verdict is a line on standard error.
@@ -139,11 +139,11 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
 
     # Read once, for the file may be a pipe.
     bundled_facts = _read_bundle(arguments.facts) if arguments.facts else None
-    comparison = Comparison(sibling=read_sketch(arguments.like) if arguments.like else None)
-    deadline = time.monotonic() + (arguments.wait or 0)  # without --wait, there is one look
-    last_sentence = ""
+    comparison = Comparison(peer=read_digest(arguments.like) if arguments.like else None)
+    deadline = time.monotonic() + (arguments.wait or 0)  # without --wait, there is one diagnosis
+    last_message = ""
 
-    def look() -> tuple[Facts, Verdict]:
+    def diagnose_once() -> tuple[Facts, Verdict]:
         facts = bundled_facts
         if facts is None:
             context = Context(
@@ -154,26 +154,28 @@ def _judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
 
     while True:
         began = time.monotonic()
-        facts, verdict = steady_look(look, LocalFiles()) if bundled_facts is None else look()
+        facts, verdict = (
+            steady_look(diagnose_once, LocalFiles()) if bundled_facts is None else diagnose_once()
+        )
         took_s = time.monotonic() - began
         if verdict.outcome == "ok" or time.monotonic() >= deadline:
             return facts, verdict, took_s
-        sentence = diagnose.message(verdict)
-        if sentence != last_sentence:
-            print(sentence, file=sys.stderr, flush=True)
-            last_sentence = sentence
-        _wait_for_next_look(deadline)
+        message = diagnose.message(verdict)
+        if message != last_message:
+            print(message, file=sys.stderr, flush=True)
+            last_message = message
+        _wait_for_next_attempt(deadline)
 
 
-def _wait_for_next_look(deadline: float) -> None:
+def _wait_for_next_attempt(deadline: float) -> None:
     from nodeagent.machine.adapters.clock import SystemClock
 
     left_s = max(deadline - time.monotonic(), 0)
-    SystemClock().wait(min(POLL_S, left_s))
+    SystemClock().wait(min(INTERVAL_S, left_s))
 
 
 def _read_bundle(path: Path) -> Facts:
-    """Return the facts that `--bundle` wrote; raises UsageError when the file is none."""
+    """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
     from nodeagent.diagnose import bundle
     from nodeagent.machine.adapters import input_file
 
@@ -219,27 +221,27 @@ def _print_verdict(
 def cause_of_trouble() -> str:
     """Run `diagnose` for the agent, and return its verdict in one line if something is broken.
 
-    Return "" when nothing is, when it is the agent itself, whose own status says that, and when
-    there is no answer within TROUBLE_S.
+    Returns "" if nothing is broken, if the fault is the agent's own (its status shows that
+    already), or if there is no answer within AGENT_TIMEOUT_S.
 
     The agent cannot collect the facts in its own process: its unit is a sandbox that sees a
     read-only disk and no firewall. So systemd-run starts the verb outside, as a person would.
     """
     from nodeagent.machine.adapters import subprocesses
 
-    ask = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
+    script = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
     command = systemd_run.command_line(
         "/bin/sh",
         "-c",
-        ask,
+        script,
         options=("--wait", "--pipe"),
-        properties=(f"RuntimeMaxSec={TROUBLE_S}",),
+        properties=(f"RuntimeMaxSec={AGENT_TIMEOUT_S}",),
     )
     try:
-        answer = subprocesses.run(*command, timeout_s=TROUBLE_S)
-        verdict = json_text.parse(answer)["verdict"]
-        is_of_the_agent = verdict["check"].startswith("ag.")
-        if verdict["outcome"] == "fail" and not is_of_the_agent:
+        output = subprocesses.run(*command, timeout_s=AGENT_TIMEOUT_S)
+        verdict = json_text.parse(output)["verdict"]
+        is_agent_check = verdict["check"].startswith("ag.")
+        if verdict["outcome"] == "fail" and not is_agent_check:
             return str(verdict["sentence"])
         return ""
     except (HostError, ValueError, KeyError, TypeError, AttributeError):  # cut off, or garbled

@@ -1,4 +1,4 @@
-"""The verb `record-baseline`, which the agent runs (agent/baseline_timer.py). Nobody has to type it."""
+"""The verb `record-baseline`, which the agent runs (agent/baseline_timer.py), not the operator."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ if TYPE_CHECKING:
     from nodeagent.diagnose.facts import Context
     from nodeagent.diagnose.findings import Verdict
 
-PATIENCE = 5.0  # by which time-outs are multiplied: a picture is to be whole, not quick
-LOCK_S = 120.0  # as long as the agent lets this verb take
-AGAIN_S = 0.2
+TIMEOUT_FACTOR = 5.0  # multiplies the probes' timeouts: a snapshot has to be complete, not quick
+LOCK_TIMEOUT_S = 120.0  # as long as the agent lets this verb run
 
 
 def add_to(verbs: Any) -> None:
@@ -24,15 +23,18 @@ def add_to(verbs: Any) -> None:
 
 
 def run(_arguments: argparse.Namespace) -> int:
-    """Return 0, whether the node is well or not."""
+    """Return 0, whether the node is healthy or not."""
     need_root("record-baseline")
-    _compile_what_is_left()
-    keep(is_meant=False)
+    _compile_missing_bytecode()
+    record_under_lock(ignores_baseline=False)
     return Exit.OK
 
 
-def _compile_what_is_left() -> None:
-    """After a power cut at the first boot, or with a newer Python: the agent cannot do it."""
+def _compile_missing_bytecode() -> None:
+    """Compile the modules that lack bytecode, which the agent cannot do itself.
+
+    That is needed after a power cut during the first boot, or with a newer Python.
+    """
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision.install import running_program
 
@@ -42,33 +44,32 @@ def _compile_what_is_left() -> None:
 
 
 def make_context(**comparison: Any) -> Context:
-    """Return what looks at this machine; the keywords are those of `Comparison`."""
+    """Return a context for inspecting this machine; the keywords are those of `Comparison`."""
     from nodeagent.diagnose.facts import Comparison, Context
     from nodeagent.machine.adapters.probes import LocalProbes
 
     probes = LocalProbes()
-    probes.patience = PATIENCE
+    probes.patience = TIMEOUT_FACTOR
     return Context(probes, ask_steps=ask_steps, comparison=Comparison(**comparison))
 
 
-def keep(*, is_meant: bool) -> Verdict | None:
-    """Keep a picture, and return the verdict if the node is not well in it.
+def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
+    """Record a snapshot; return the verdict if the node is unhealthy, else None.
 
-    If the node `is_meant` to be as it is, nothing is missed that worked before. Raises HostError.
+    With `ignores_baseline`, the present state is accepted as intended: a probe that passed before
+    and fails now does not count. Raises HostError.
     """
     from nodeagent.diagnose.baseline import record_baseline
+    from nodeagent.machine import polling
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.protocols import without_sd_notify
 
     host = without_sd_notify(local_host())
     if not host.files.exists(paths.IDENTITY):
-        raise HostError("keep", "a picture", "this machine is no node yet")
-    deadline = host.clock.monotonic() + LOCK_S
-    while host.clock.monotonic() < deadline:
-        with host.files.try_lock(paths.SNAPSHOTS_LOCK) as is_ours:
-            if is_ours:
-                context = make_context(is_forgetful=is_meant, tries_all=True)
-                verdict = record_baseline.remember(context, host)
-                return None if verdict is None or record_baseline.is_well(verdict) else verdict
-        host.clock.wait(AGAIN_S)
-    raise HostError("keep", "a picture", f"another nodeagent holds {paths.SNAPSHOTS_LOCK}")
+        raise HostError("record", "a snapshot", "this machine is no node yet")
+    lock = paths.SNAPSHOTS_LOCK
+    locked = HostError("record", "a snapshot", f"another nodeagent holds {lock}")
+    with polling.file_lock(host, lock, timeout_s=LOCK_TIMEOUT_S, on_timeout=locked):
+        context = make_context(ignores_baseline=ignores_baseline, runs_all_probes=True)
+        verdict = record_baseline.record_snapshot(context, host)
+    return None if verdict is None or record_baseline.is_healthy_verdict(verdict) else verdict

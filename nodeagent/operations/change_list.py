@@ -1,4 +1,4 @@
-"""What `nodeagent changes` lists: of this node what differs now, of others what they have told."""
+"""Builds the lists of `nodeagent changes`: this node's changes, or those that nodes published."""
 
 from __future__ import annotations
 
@@ -18,50 +18,54 @@ from nodeagent.steps.records.kv_keys import Keys
 TIME_COLUMNS = 16
 
 
-class Row(TypedDict):
+class ListedChange(TypedDict):
     """One change."""
 
-    at: float  # in s since 1970, when it was made or else first seen; 0: only now
+    at: float  # in s since 1970, when it was made or else first seen; 0: first seen now
     sentence: str
 
 
 class NodeChanges(TypedDict):
-    """Those of one node; docs/changes.schema.json has the keys."""
+    """The changes of one node; docs/changes.schema.json describes the keys."""
 
     node: str
     compared_with: str  # well | time | sibling | told
     sibling: str
     since: float  # 0: there is nothing to compare with
-    changes: list[Row]
-    left_out: int  # older ones, which only the node itself has
+    changes: list[ListedChange]
+    left_out: int  # the number of older changes, which only the node itself has
 
 
-def of_this_node(context: Context, since: float | None) -> NodeChanges:
-    """Return what differs from when it was last well, from a sibling, or from a time."""
-    album = context.once(baseline_diff.kept_album)
-    well = context.once(baseline_diff.well)
+def local_changes(context: Context, since: float | None) -> NodeChanges:
+    """Return how this node differs from its baseline or a peer's, or its changes since a time."""
+    history = context.once(baseline_diff.load_history)
+    baseline = context.once(baseline_diff.find_baseline)
     node = short_name(context.probes.hostname())
-    found = NodeChanges(
-        node=node, compared_with="well", sibling="", since=well.at, changes=[], left_out=0
+    result = NodeChanges(
+        node=node, compared_with="well", sibling="", since=baseline.at, changes=[], left_out=0
     )
     listed: list[Change] = []
-    if well.sibling and (context.comparison.sibling or not since):
-        found.update({"compared_with": "sibling", "sibling": well.sibling})
+    if baseline.peer and (context.comparison.peer or not since):
+        result.update({"compared_with": "sibling", "sibling": baseline.peer})
         listed = baseline_diff.CHANGES.read(context)["since"]
-    elif album.latest:
-        now = context.once(baseline_diff.picture_now)
-        if since or not well.at:
-            found.update({"compared_with": "time", "since": max(since or 0, album.first_at)})
-        if found["compared_with"] == "well":
-            listed = change_report.since(album, well.at, now)
+    elif history.latest:
+        current = context.once(baseline_diff.current_snapshot)
+        if since or not baseline.at:
+            result.update({"compared_with": "time", "since": max(since or 0, history.first_at)})
+        if result["compared_with"] == "well":
+            listed = change_report.changes_since(history, baseline.at, current)
         else:
-            listed = [each for each in change_report.kept(album) if each["at"] >= found["since"]]
-            listed += change_report.since(album, album.next_time(0), now)
-    found["changes"] = [{"at": each["at"], "sentence": each["sentence"]} for each in listed]
-    return found
+            listed = [
+                each
+                for each in change_report.recorded_changes(history)
+                if each["at"] >= result["since"]
+            ]
+            listed += change_report.changes_since(history, history.next_snapshot_time(0), current)
+    result["changes"] = [{"at": each["at"], "sentence": each["sentence"]} for each in listed]
+    return result
 
 
-def of_cluster(context: Context, host: Host, since: float | None) -> list[NodeChanges]:
+def cluster_changes(context: Context, host: Host, since: float | None) -> list[NodeChanges]:
     """Return the last changes of each node; raises UsageError on a worker that cannot read them."""
     spec = context.load_spec()
     if spec.is_secured and not spec.is_server:
@@ -69,41 +73,41 @@ def of_cluster(context: Context, host: Host, since: float | None) -> list[NodeCh
     keys = Keys(spec.key_prefix)
     nodes = []
     for key, entry in sorted(host.consul.get(f"{spec.key_prefix}nodes/").items()):
-        node = key.split("/")[-2]  # a node can write below its own name alone
+        node = key.split("/")[-2]  # a node can write only below its own name
         if key != keys.changes(node):
             continue
         count, last = peer_baseline.parse_changes(entry.value)
-        rows = [Row(at=at, sentence=sentence) for at, sentence in last if at >= (since or 0)]
-        left_out = max(count - len(last), 0) if len(rows) == len(last) else 0
+        listed = [ListedChange(at=at, sentence=text) for at, text in last if at >= (since or 0)]
+        left_out = max(count - len(last), 0) if len(listed) == len(last) else 0
         nodes.append(
             NodeChanges(
                 node=node,
                 compared_with="told",
                 sibling="",
                 since=since or 0,
-                changes=rows,
+                changes=listed,
                 left_out=left_out,
             )
         )
     return nodes
 
 
-def lines(nodes: list[NodeChanges]) -> Iterator[str]:
+def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
     """Yield a heading for each node, and a line for each change, the oldest first."""
     if not nodes:
-        yield "no node has told of its changes yet"
+        yield "no node has published its changes yet"
     for position, node in enumerate(nodes):
         count = len(node["changes"])
-        what = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
+        count_text = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
         against = {
-            "well": f"since it was last seen well, {date(node['since'])}",
+            "well": f"since it was last seen healthy, {date(node['since'])}",
             "time": f"since {date(node['since'])}",
-            "sibling": f"against {node['sibling']}, which is well",
-            "told": "in its last pictures",
+            "sibling": f"against {node['sibling']}, which is healthy",
+            "told": "in its last snapshots",
         }
         if position:
             yield ""
-        yield f"{node['node']}: {what} {against[node['compared_with']]}"
+        yield f"{node['node']}: {count_text} {against[node['compared_with']]}"
         if node["left_out"]:
             yield f"  {node['left_out']} older ones: there, nodeagent changes --since 6w"
         for row in node["changes"]:

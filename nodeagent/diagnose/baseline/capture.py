@@ -1,4 +1,4 @@
-"""Takes a picture of this node, and changes nothing."""
+"""Takes a snapshot of this node's configuration, without changing anything."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from nodeagent.diagnose.baseline import (
     capture_host,
     capture_workloads,
 )
-from nodeagent.diagnose.baseline.snapshots import Items, Picture, View
+from nodeagent.diagnose.baseline.snapshots import CaptureContext, Items, Snapshot
 from nodeagent.errors import HostError
 
-#: Those that ask a daemon come last: it may hang.
-SUBJECTS: Mapping[str, Callable[[View], Items]] = {
+#: The subjects that query a daemon come last, because a daemon may hang.
+SUBJECTS: Mapping[str, Callable[[CaptureContext], Items]] = {
     "mount": capture_host.mounts,
     "link": capture_host.links,
     "address": capture_host.addresses,
@@ -38,11 +38,11 @@ SUBJECTS: Mapping[str, Callable[[View], Items]] = {
 }
 
 
-def take(view: View) -> Picture:
-    """Return all subjects that can be read now; raises PermissionError for anybody but root."""
-    picture: Picture = {}
+def take_snapshot(capture: CaptureContext) -> Snapshot:
+    """Return all subjects that can be read now; raises PermissionError unless run as root."""
+    snapshot: Snapshot = {}
     for subject, read in SUBJECTS.items():
-        # A program is not installed or hangs, or it has printed what nobody expects.
+        # A program is not installed or hangs, or its output is unexpected.
         with contextlib.suppress(HostError, ValueError, LookupError, TypeError):
-            picture[subject] = read(view)
-    return picture
+            snapshot[subject] = read(capture)
+    return snapshot

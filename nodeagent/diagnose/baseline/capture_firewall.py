@@ -1,4 +1,4 @@
-"""The subjects of a picture that are a firewall: all rules but those that the Engine makes."""
+"""Captures the subjects `iptables` and `nft`: all firewall rules except the Engine's own."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections import Counter
 
 from nodeagent import paths
 from nodeagent.diagnose.baseline.capture_host import MAX_ITEMS
-from nodeagent.diagnose.baseline.snapshots import Item, Items, View
+from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
 from nodeagent.machine.probe_protocol import Probes
 
 # As Engines 20.10 to 29 write them: moby libnetwork/drivers/bridge, and its service_linux.go.
-_OF_ENGINE = (
+_ENGINE_RULES = (
     r"-N DOCKER",
     r"-A \S+ .*-j DOCKER\S*$",
     r"-A DOCKER\S* -j RETURN$",
@@ -26,14 +26,14 @@ _OF_ENGINE = (
     r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
     r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, by steps/swarm/manager_redirect.py
 )
-_OF_IPTABLES = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
+_IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
 _LEGACY_TABLES = "/proc/net/ip_tables_names"
 
 
 def iptables_programs(probes: Probes) -> list[str]:
-    """Return the names of iptables for each of the kernel's rule sets that is in use.
+    """Return the iptables program for each of the kernel's rule sets that is in use.
 
-    To ask for the older set where it is not would load its modules.
+    Listing the legacy rule set where it is not in use would load its kernel modules.
     """
     programs = ["iptables", "ip6tables"]
     if probes.read(_LEGACY_TABLES) and "nf_tables" in probes.run("iptables", "--version"):
@@ -41,54 +41,58 @@ def iptables_programs(probes: Probes) -> list[str]:
     return programs
 
 
-def is_of_nft(table: str) -> bool:
-    """Whether a table, as `FAMILY NAME`, is neither of iptables, nor the Engine's, nor ours."""
-    return not _OF_IPTABLES.match(table) and table.removeprefix("inet ") not in paths.PORTS_TABLES
+def is_third_party_table(table: str) -> bool:
+    """Whether a table (`FAMILY NAME`) belongs to none of iptables, the Engine and nodeagent."""
+    return (
+        not _IPTABLES_OR_ENGINE_TABLE.match(table)
+        and table.removeprefix("inet ") not in paths.PORTS_TABLES
+    )
 
 
-def iptables(view: View) -> Items:
-    """Return each rule and chain as the command that makes it; `more` is a rule's place.
+def iptables(capture: CaptureContext) -> Items:
+    """Return each rule and chain, named by the command that creates it.
 
-    A chain's policy is a value; ACCEPT is left out, which a chain has when it is first used.
+    A rule's `detail` is its position in the chain. A chain's policy is an item with a value; the
+    default policy, ACCEPT, is left out.
     """
-    names = [path.split("/")[-2] for path in view.probes.glob("/sys/class/net/*/bridge")]
+    names = [path.split("/")[-2] for path in capture.probes.glob("/sys/class/net/*/bridge")]
     bridge = "|".join(("docker0", "docker_gwbridge", "br-[0-9a-f]{12}", *map(re.escape, names)))
-    of_engine = re.compile("|".join(_OF_ENGINE).replace("BRIDGE", f"(?:{bridge})"))
+    engine_rule = re.compile("|".join(_ENGINE_RULES).replace("BRIDGE", f"(?:{bridge})"))
     items: Items = {}
-    for program in iptables_programs(view.probes):
+    for program in iptables_programs(capture.probes):
         command = program
-        places: Counter[str] = Counter()
-        for line in view.probes.run(f"{program}-save").splitlines():
+        positions: Counter[str] = Counter()
+        for line in capture.probes.run(f"{program}-save").splitlines():
             chain, _, rest = line.removeprefix("-A ").partition(" ")
             if line.startswith("*"):
                 command = f"{program} -t {line[1:]}"
-                places.clear()
+                positions.clear()
             elif line.startswith("-A "):
-                places[chain] += 1
-                if not of_engine.match(line) and len(items) < MAX_ITEMS:
-                    items[f"{command} {line}"] = Item(more=str(places[chain]))
+                positions[chain] += 1
+                if not engine_rule.match(line) and len(items) < MAX_ITEMS:
+                    items[f"{command} {line}"] = Item(more=str(positions[chain]))
             elif rest.startswith("DROP "):
                 items[f"{command} -P {chain[1:]}"] = Item("DROP")
-            elif rest.startswith("- ") and not of_engine.match(f"-N {chain[1:]}"):
+            elif rest.startswith("- ") and not engine_rule.match(f"-N {chain[1:]}"):
                 items[f"{command} -N {chain[1:]}"] = Item()
     return items
 
 
-def nftables(view: View) -> Items:
+def nftables(capture: CaptureContext) -> Items:
     """Return `table …`, `chain …` and `rule …` of the tables that iptables does not show.
 
-    A chain's value is its hook and policy; `more` of a rule is the handle by which it is deleted.
+    A chain's value is its hook and policy; a rule's `detail` is the handle needed to delete it.
     """
-    has_nft = view.probes.glob("/usr/*bin/nft")
+    has_nft = capture.probes.glob("/usr/*bin/nft")
     listing = ("nft", "--handle", "--stateless", "--terse", "list", "ruleset")
-    rules = view.probes.run(*listing) if has_nft else ""
+    rules = capture.probes.run(*listing) if has_nft else ""
     items = {}
     table = chain = ""
     for line in rules.splitlines()[: MAX_ITEMS * 5]:
         text, _, handle = line.strip().partition(" # handle ")
         if line.startswith("table "):
             table = " ".join(text.split()[1:3])
-        if not is_of_nft(table) or text.startswith("#"):
+        if not is_third_party_table(table) or text.startswith("#"):
             continue
         if line.startswith("table "):
             items[f"table {table}"] = Item()

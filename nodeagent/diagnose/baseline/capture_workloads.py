@@ -1,6 +1,6 @@
-"""The subjects of a picture that are the cluster's: what is meant to run, and what is set aside.
+"""Captures the cluster's subjects: containers, Swarm nodes and services, and Consul maintenance.
 
-Containers are read from the Engine's files, which are there while it is down.
+Containers are read from the Engine's files, which are available even while it is down.
 """
 
 from __future__ import annotations
@@ -8,21 +8,21 @@ from __future__ import annotations
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline.snapshots import Item, Items, View
+from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text, stored_containers
 from nodeagent.machine.consul_api import section
 from nodeagent.machine.model import JsonObject, short_name
 
-ASK_S = 0.6
+ENGINE_TIMEOUT_S = 0.6
 _NODE_MAINTENANCE = "_node_maintenance"
 _SERVICE_MAINTENANCE = "_service_maintenance:"
 
 
-def containers(view: View) -> Items:
-    """Return the state of each, and its settings; not tasks, nor one that is removed as it ends."""
+def containers(capture: CaptureContext) -> Items:
+    """Return each container's state and settings, except Swarm tasks and `--rm` containers."""
     items = {}
-    for container in stored_containers.read_all(view.probes, view.data_root):
+    for container in stored_containers.read_all(capture.probes, capture.data_root):
         if container["service"] or container["is_passing"]:
             continue
         name = container["name"]
@@ -41,31 +41,31 @@ def containers(view: View) -> Items:
     return items
 
 
-def mounted_paths(view: View) -> set[str]:
-    """Return the files and directories of this machine that containers which stay have."""
-    places: set[str] = set()
-    for container in stored_containers.read_all(view.probes, view.data_root):
+def mounted_paths(capture: CaptureContext) -> set[str]:
+    """Return the host paths that containers mount, except those of `--rm` containers."""
+    host_paths: set[str] = set()
+    for container in stored_containers.read_all(capture.probes, capture.data_root):
         if not container["is_passing"]:
-            places.update(container["mounts"].values())
-    return places
+            host_paths.update(container["mounts"].values())
+    return host_paths
 
 
-def nodes(view: View) -> Items:
-    """Return the availability of each node, and its labels; on a manager."""
+def nodes(capture: CaptureContext) -> Items:
+    """Return each Swarm node's availability and labels; works only on a manager."""
     items = {}
-    for node in ask_manager(view, "/nodes"):
+    for node in _list_swarm_objects(capture, "/nodes"):
         name = short_name(node["Description"]["Hostname"])
         items[name] = Item(node["Spec"]["Availability"])
         for label, value in section(node, "Spec", "Labels").items():
-            if not label.startswith("nodeagent."):  # the servers' own notes
+            if not label.startswith("nodeagent."):  # the servers set these
                 items[f"{name}: {label}"] = Item(value)
     return items
 
 
-def services(view: View) -> Items:
-    """Return how many tasks each service is to have, and what decides where they run."""
+def services(capture: CaptureContext) -> Items:
+    """Return each service's desired replicas, and the settings that decide where tasks run."""
     items = {}
-    for service in ask_manager(view, "/services"):
+    for service in _list_swarm_objects(capture, "/services"):
         spec = service["Spec"]
         name = spec["Name"]
         task = section(spec, "TaskTemplate")
@@ -77,7 +77,7 @@ def services(view: View) -> Items:
             "constraints": " ".join(section(task, "Placement").get("Constraints") or ()),
             "ports": " ".join(str(port.get("PublishedPort")) for port in ports),
             "mounts": " ".join(mount.get("Source", "") for mount in container.get("Mounts") or ()),
-            "resources": _pairs(section(task, "Resources")),
+            "resources": _format_resources(section(task, "Resources")),
             "logs": section(task, "LogDriver").get("Name", ""),
         }
         items[name] = Item("" if replicas is None else f"{replicas} replicas")
@@ -86,7 +86,7 @@ def services(view: View) -> Items:
     return items
 
 
-def _pairs(resources: JsonObject) -> str:
+def _format_resources(resources: JsonObject) -> str:
     """Return `Limits.MemoryBytes=1024 …`."""
     pairs = []
     for kind in ("Limits", "Reservations"):
@@ -94,26 +94,28 @@ def _pairs(resources: JsonObject) -> str:
     return " ".join(pairs)
 
 
-def ask_manager(view: View, path: str) -> list[Any]:
-    """Return a list of the Swarm's; raises HostError where this is no manager with a leader."""
-    if paths.ENGINE_UNIT in view.running_units:
-        answer = view.probes.get(f"unix:{paths.ENGINE_SOCKET}:{path}", timeout_s=ASK_S)
+def _list_swarm_objects(capture: CaptureContext, path: str) -> list[Any]:
+    """Return a list from the Swarm's API; raises HostError unless on a manager with a leader."""
+    if paths.ENGINE_UNIT in capture.running_units:
+        answer = capture.probes.get(
+            f"unix:{paths.ENGINE_SOCKET}:{path}", timeout_s=ENGINE_TIMEOUT_S
+        )
         if answer.status == 200 and isinstance(answer.body, list):
             return answer.body
     raise HostError("ask", "the Swarm", "this is no manager that runs")
 
 
-def maintenance(view: View) -> Items:
+def maintenance(capture: CaptureContext) -> Items:
     """Return the reason for each `consul maint`, by `node` or `service ID`.
 
-    Consul keeps each as a check in a file, whose time says since when.
+    Consul stores each as a check in a file, whose modification time says when it began.
     """
     items = {}
-    for path in view.probes.glob(f"{paths.CONSUL_DATA}/checks/*"):
-        file = view.probes.stat(path)
+    for path in capture.probes.glob(f"{paths.CONSUL_DATA}/checks/*"):
+        file = capture.probes.stat(path)
         if file is None or file.is_directory:
             continue
-        check = section(json_text.parse(view.probes.read(path) or "{}"), "Check")
+        check = section(json_text.parse(capture.probes.read(path) or "{}"), "Check")
         check_id = check.get("CheckID", "")
         item = Item(check.get("Notes", ""), file.mtime_s)
         if check_id == _NODE_MAINTENANCE:

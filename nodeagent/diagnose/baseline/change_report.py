@@ -1,4 +1,4 @@
-"""What has changed on a node, as `diagnose` and `nodeagent changes` tell it: plain JSON."""
+"""Reports a node's changes as plain JSON, for `diagnose` and `nodeagent changes`."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ import re
 from typing import TypedDict
 
 from nodeagent.diagnose.baseline import describe_change, revert_commands, topics
-from nodeagent.diagnose.baseline.snapshot_history import Album
-from nodeagent.diagnose.baseline.snapshots import Difference, Picture, compare, worth_telling
+from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
+from nodeagent.diagnose.baseline.snapshots import Difference, Snapshot, compare, without_implied
 
-_LETS_PASS = re.compile(r"(-j (ACCEPT|RETURN|N?F?LOG)|\b(accept|return|log|counter)$)")
-_STOPS = re.compile(r"-j (DROP|REJECT)|\b(drop|reject)\b")
+_ACCEPTING_RULE = re.compile(r"(-j (ACCEPT|RETURN|N?F?LOG)|\b(accept|return|log|counter)$)")
+_BLOCKING_RULE = re.compile(r"-j (DROP|REJECT)|\b(drop|reject)\b")
 
 
 class Change(TypedDict):
-    """A difference, with all that is said of it."""
+    """A difference with its description. The keys are part of the format of bundles."""
 
     subject: str
     name: str
     topic: str
     sentence: str
-    at: float  # in s since 1970: when it was made, or else first seen; 0: only now
-    is_harmless: bool  # by its kind it breaks nothing, as a rule that lets more pass
-    take_back: list[str]  # commands
+    at: float  # in s since 1970: when it was made, or else first seen; 0: first seen now
+    is_harmless: bool  # this kind of change breaks nothing, such as a rule that accepts more
+    take_back: list[str]  # the commands that revert it
 
 
-def since(album: Album, at: float, now: Picture) -> list[Change]:
-    """Return what is not as in the last picture from before a time, the oldest change first."""
+def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> list[Change]:
+    """Return how `current` differs from the last snapshot up to a time, oldest change first."""
     first_seen = {}
-    for page in album.pages:
-        for difference in page.differences:
-            first_seen[difference.subject, difference.name] = (page.at, difference.after)
+    for entry in history.entries:
+        for difference in entry.differences:
+            first_seen[difference.subject, difference.name] = (entry.at, difference.after)
     changes = []
-    for difference in worth_telling(compare(album.as_of(at), now)):
+    for difference in without_implied(compare(history.as_of(at), current)):
         seen_at, seen = first_seen.get((difference.subject, difference.name), (0.0, None))
         after = difference.after
         is_the_same = (seen and seen.value) == (after and after.value)
@@ -40,21 +40,23 @@ def since(album: Album, at: float, now: Picture) -> list[Change]:
     return sorted(changes, key=lambda change: change["at"] or float("inf"))
 
 
-def kept(album: Album) -> list[Change]:
-    """Return each change in the album, those that were undone later too; the oldest first."""
+def recorded_changes(history: SnapshotHistory) -> list[Change]:
+    """Return every change in the history, oldest first, including those undone later."""
     changes = []
-    for page in album.pages:
-        changes += [told(each, page.at, page.at - 1) for each in worth_telling(page.differences)]
+    for entry in history.entries:
+        changes += [
+            told(each, entry.at, entry.at - 1) for each in without_implied(entry.differences)
+        ]
     return changes
 
 
 def told(difference: Difference, seen_at: float, unchanged_at: float) -> Change:
-    """Return a difference that was first seen at one time, and was not there at the other."""
+    """Describe a difference that was first seen at `seen_at`, and absent at `unchanged_at`."""
     made_at = difference.after.at if difference.after else 0.0
     return {
         "subject": difference.subject,
         "name": difference.name,
-        "topic": topics.of(difference),
+        "topic": topics.topic_of_difference(difference),
         "sentence": describe_change.message(difference),
         "at": made_at or seen_at,
         "is_harmless": _is_harmless(difference),
@@ -69,9 +71,9 @@ def _is_harmless(difference: Difference) -> bool:
         if " -N " in name or name.startswith("table ") or "policy accept" in text:
             return True
         if after is None:
-            return bool(_STOPS.search(name)) or " -P " in name
-        return bool(_LETS_PASS.search(name))
+            return bool(_BLOCKING_RULE.search(name)) or " -P " in name
+        return bool(_ACCEPTING_RULE.search(name))
     is_directory = (after or before or ("",))[0].endswith("directory")
     if subject == "file" and is_directory and name.startswith(("/etc/", "/run/")):
-        return before is None or after is None  # the files in it tell
+        return before is None or after is None  # the files in it are reported themselves
     return before is None and subject in ("package", "unit", "container", "service", "node", "link")

@@ -1,7 +1,8 @@
-"""What nodes tell each other: a sketch of one that is well, and each one's last changes.
+"""Defines what nodes publish for each other: a digest of a baseline, and their latest changes.
 
-A sketch is the part of a picture in which nodes of one role are alike, without any file's text. A
-worker's root can write anything, so what comes from another node is shown and never advised.
+A digest is the part of a snapshot that should be the same on all nodes of a role, without the text
+of any file. Root on a worker can write anything, so data from another node is only shown, and never
+turned into advice.
 """
 
 from __future__ import annotations
@@ -14,88 +15,112 @@ from dataclasses import dataclass
 
 from nodeagent.diagnose.baseline import describe_change, topics
 from nodeagent.diagnose.baseline.change_report import Change
-from nodeagent.diagnose.baseline.snapshot_history import parse_picture
-from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Picture
+from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
+from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
 from nodeagent.machine import json_text
 from nodeagent.machine.terminal_text import one_line
 
 MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
-MAX_BYTES = 524_288
-MAX_CHANGES = 12  # that a node tells of: servers read them in each round
-_ALIKE = ("mount", "link", "routing rule", "queue", "iptables", "nft", "sysctl", "port", "unit")
-_WITH_TOPIC = ("file", "package")
-_OF_ONE_MACHINE = re.compile(r"^/etc/(hosts|hostname|fstab|netplan|network|systemd/network)|\.key$")
-_SETTINGS = re.compile(r"net\.(bridge|ipv4\.(ip_|icmp_|conf\.(all|default)))|vm\.overcommit")
+MAX_UNPACKED_BYTES = 524_288
+MAX_CHANGES = 12  # that a node publishes: servers read them in each round
+_COMPARED_SUBJECTS = (
+    "mount",
+    "link",
+    "routing rule",
+    "queue",
+    "iptables",
+    "nft",
+    "sysctl",
+    "port",
+    "unit",
+)
+_COMPARED_IF_IN_TOPIC = ("file", "package")
+_MACHINE_SPECIFIC_FILE = re.compile(
+    r"^/etc/(hosts|hostname|fstab|netplan|network|systemd/network)|\.key$"
+)
+_COMPARED_SYSCTLS = re.compile(
+    r"net\.(bridge|ipv4\.(ip_|icmp_|conf\.(all|default)))|vm\.overcommit"
+)
 
 
 @dataclass(frozen=True)
-class Sketch:
-    """A node that is well."""
+class BaselineDigest:
+    """The baseline of a healthy node, in the form in which its peers compare themselves with it."""
 
     node: str
     at: float  # in s since 1970
-    picture: Picture
-    worked: tuple[str, ...]  # the names of the trials that succeeded there
+    snapshot: Snapshot
+    passed_probes: tuple[str, ...]  # the names of the active probes that passed there
 
     def dump(self) -> str:
-        """Return it as one line; "" if that would be too long."""
-        text = json.dumps([self.node, self.at, alike(self.picture), self.worked])
+        """Return the digest as one line of compressed base64; "" if that would be too long."""
+        text = json.dumps([self.node, self.at, comparable_part(self.snapshot), self.passed_probes])
         packed = base64.b64encode(zlib.compress(text.encode())).decode()
         return packed if len(packed) <= MAX_PACKED_BYTES else ""
 
     @classmethod
-    def parse(cls, packed: str) -> Sketch | None:
+    def parse(cls, packed: str) -> BaselineDigest | None:
         """Read what `dump` returned; None for anything else."""
         if len(packed.strip()) > MAX_PACKED_BYTES:
             return None
         try:
-            text = zlib.decompressobj().decompress(base64.b64decode(packed), MAX_BYTES).decode()
-            node, at, picture, worked = json_text.parse(text)
+            text = (
+                zlib.decompressobj()
+                .decompress(base64.b64decode(packed), MAX_UNPACKED_BYTES)
+                .decode()
+            )
+            node, at, snapshot, passed_probes = json_text.parse(text)
             name = one_line(str(node))[:63]
-            items = alike(parse_picture(picture))
-            return cls(name, json_text.time_of(at), items, tuple(map(str, worked)))
+            items = comparable_part(parse_snapshot(snapshot))
+            return cls(name, json_text.time_of(at), items, tuple(map(str, passed_probes)))
         except (ValueError, TypeError, AttributeError, IndexError, zlib.error):
             return None
 
 
-def alike(picture: Picture) -> Picture:
-    """Return the part of a picture that is compared with another node's."""
-    part: Picture = {}
-    for subject in (*_ALIKE, *_WITH_TOPIC, "resolver"):
-        if subject in picture:
-            items = picture[subject].items()
+def comparable_part(snapshot: Snapshot) -> Snapshot:
+    """Return the part of a snapshot that is compared with a peer's."""
+    part: Snapshot = {}
+    for subject in (*_COMPARED_SUBJECTS, *_COMPARED_IF_IN_TOPIC, "resolver"):
+        if subject in snapshot:
+            items = snapshot[subject].items()
             part[subject] = {
-                name: Item(item.value) for name, item in items if _is_alike(subject, name, item)
+                name: Item(item.value)
+                for name, item in items
+                if _is_comparable(subject, name, item)
             }
     return part
 
 
-def _is_alike(subject: str, name: str, item: Item) -> bool:
+def _is_comparable(subject: str, name: str, item: Item) -> bool:
     if subject == "sysctl":
-        return bool(_SETTINGS.match(name))
+        return bool(_COMPARED_SYSCTLS.match(name))
     if subject == "file":
         mode, _, _ = item.value.split(" ", 2)
-        is_for_all = int(mode, 8) & 0o004  # the digest of a secret tells of it
-        if not is_for_all or _OF_ONE_MACHINE.search(name) or not name.startswith("/etc/"):
+        is_world_readable = int(mode, 8) & 0o004  # the hash of a secret can give it away
+        if (
+            not is_world_readable
+            or _MACHINE_SPECIFIC_FILE.search(name)
+            or not name.startswith("/etc/")
+        ):
             return False
-    if subject in _WITH_TOPIC:
-        return bool(topics.of(Difference(subject, name, None, item)))
+    if subject in _COMPARED_IF_IN_TOPIC:
+        return bool(topics.topic_of_difference(Difference(subject, name, None, item)))
     return not ENGINE_BRIDGE.search(name)
 
 
 def dump_changes(changes: list[Change]) -> str:
-    """Return what a node tells of its changes: how many it keeps, and the last ones."""
+    """Return the JSON that a node publishes: how many changes it has recorded, and the latest."""
     last = [[change["at"], change["sentence"][:120]] for change in changes[-MAX_CHANGES:]]
     return json.dumps({"count": len(changes), "last": last})
 
 
 def parse_changes(text: str) -> tuple[int, list[tuple[float, str]]]:
-    """Read what `dump_changes` returned; no changes for anything else."""
+    """Return the count and the (time, message) pairs of `dump_changes`; (0, []) if invalid."""
     try:
         data = json_text.parse(text)
         last = [
-            (json_text.time_of(at), one_line(str(sentence))[: describe_change.LONGEST])
-            for at, sentence in data["last"][:MAX_CHANGES]
+            (json_text.time_of(at), one_line(str(message))[: describe_change.MAX_CHARACTERS])
+            for at, message in data["last"][:MAX_CHANGES]
         ]
         return int(data["count"]), last
     except (ValueError, TypeError, KeyError, OverflowError):

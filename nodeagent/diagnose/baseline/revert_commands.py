@@ -1,4 +1,4 @@
-"""The commands that take a difference back. None loses anything, and each can be typed twice."""
+"""Builds the shell commands that revert a difference. None loses data, and each can be repeated."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from nodeagent.machine.stored_containers import LIMITS
 
 Commands = list[str]
 
-#: Who reads a file only when it starts, by what the path has in it.
-_READERS = (
+#: Some files take effect only after a reload or restart: a pattern for the path, and the command.
+_RELOAD_COMMANDS = (
     (r"systemd/system/", "systemctl daemon-reload"),
     (r"resolved\.(conf|service)", "systemctl restart systemd-resolved"),
     (r"^/etc/resolv\.conf$", "systemctl try-restart systemd-resolved"),
@@ -25,42 +25,45 @@ _RESOLVER_VERBS = {"DNS Servers": "dns", "DNS Domain": "domain"}
 
 
 def commands(difference: Difference, since: float) -> Commands:
-    """Return them; none where no command can. At `since` the node was as it is to be again."""
+    """Return the commands that revert a difference; [] if no command can.
+
+    `since` is a time at which the node was in the state to return to, in s since 1970.
+    """
     if difference.subject == "file":
-        return _file(difference, since)
-    take_back = _BY_SUBJECT.get(difference.subject)
-    return take_back(difference) if take_back else []
+        return _revert_file(difference, since)
+    revert = _REVERT_BY_SUBJECT.get(difference.subject)
+    return revert(difference) if revert else []
 
 
-def can_put_back(before: Item | None) -> bool:
-    """Whether `nodeagent changes --take-back` can make a file like this again."""
+def can_revert_file(before: Item | None) -> bool:
+    """Whether `nodeagent changes --revert` can restore a file to this state."""
     return before is None or bool(before.more) or " -> " in before.value
 
 
-def _quoted(words: str) -> str:
-    """Return words that a program has printed, so that a shell makes nothing more of them."""
+def _shell_quote(text: str) -> str:
+    """Quote each word of a program's output, so that a shell does not interpret it."""
     try:
-        return shlex.join(shlex.split(words))
+        return shlex.join(shlex.split(text))
     except ValueError:  # a quote is not closed
-        return shlex.join(words.split())
+        return shlex.join(text.split())
 
 
-def _file(difference: Difference, since: float) -> Commands:
+def _revert_file(difference: Difference, since: float) -> Commands:
     _, path, before, after = difference
     quoted = shlex.quote(path)
     if before and after and before.value.split()[2:] == after.value.split()[2:]:
         mode, owner, *_ = before.value.split()
         return [f"chown {owner} {quoted} && chmod {mode} {quoted}"]
     is_directory = after is not None and after.value.endswith("directory")
-    if is_directory or not path.startswith(TREES) or not can_put_back(before):
+    if is_directory or not path.startswith(TREES) or not can_revert_file(before):
         return []
-    readers = [command for words, command in _READERS if re.search(words, path)]
-    return [" && ".join((f"nodeagent changes --since @{since:.0f} --take-back {quoted}", *readers))]
+    reloads = [command for pattern, command in _RELOAD_COMMANDS if re.search(pattern, path)]
+    return [" && ".join((f"nodeagent changes --since @{since:.0f} --revert {quoted}", *reloads))]
 
 
-def _mount(difference: Difference) -> Commands:
-    _, place, before, after = difference
-    quoted = shlex.quote(place)
+def _revert_mount(difference: Difference) -> Commands:
+    _, mount_point, before, after = difference
+    quoted = shlex.quote(mount_point)
     if after is None:
         return [f"mountpoint -q {quoted} || mount {quoted}"]
     source, kind, options = after.value.rsplit(" ", 2)
@@ -69,38 +72,38 @@ def _mount(difference: Difference) -> Commands:
             return []  # what is in it would be lost
         return [f"umount --lazy {quoted}"] if before is None else []
     old_options = before.value.rpartition(" ")[2].split(",")
-    new_bans = [each for each in options.split(",") if each not in old_options]
-    lifted = [ban[2:] for ban in new_bans if ban in ("noexec", "nodev", "nosuid")]
+    added_options = [each for each in options.split(",") if each not in old_options]
+    opposites = [option[2:] for option in added_options if option in ("noexec", "nodev", "nosuid")]
     # Those three are flags of the mount alone, and overlayfs refuses any other remount.
-    remount = "remount,bind" if lifted and len(lifted) == len(new_bans) else "remount"
-    return [f"mount -o {','.join((remount, *old_options, *lifted))} {quoted}"]
+    remount = "remount,bind" if opposites and len(opposites) == len(added_options) else "remount"
+    return [f"mount -o {','.join((remount, *old_options, *opposites))} {quoted}"]
 
 
-def _link(difference: Difference) -> Commands:
+def _revert_link(difference: Difference) -> Commands:
     _, name, before, after = difference
     if before is None or after is None:
         return []
-    return [f"ip link set {_quoted(name.replace(':', ''))} {before.value}"]
+    return [f"ip link set {_shell_quote(name.replace(':', ''))} {before.value}"]
 
 
-def _by_ip(word: str) -> Callable[[Difference], Commands]:
-    """Return what takes back a difference of those whose name is what ip(8) takes."""
+def _revert_with_ip(ip_object: str) -> Callable[[Difference], Commands]:
+    """Return the revert function for a subject whose items are named by arguments of ip(8)."""
 
-    def take_back(difference: Difference) -> Commands:
+    def revert(difference: Difference) -> Commands:
         if difference.after is not None:
-            return [f"ip {word} del {_quoted(difference.name)}"]
-        return [f"ip {word} add {_quoted(difference.name)}"]
+            return [f"ip {ip_object} del {_shell_quote(difference.name)}"]
+        return [f"ip {ip_object} add {_shell_quote(difference.name)}"]
 
-    return take_back
-
-
-def _queue(difference: Difference) -> Commands:
-    return [f"tc qdisc del {_quoted(difference.name)}"] if difference.before is None else []
+    return revert
 
 
-def _iptables(difference: Difference) -> Commands:
+def _revert_queue(difference: Difference) -> Commands:
+    return [f"tc qdisc del {_shell_quote(difference.name)}"] if difference.before is None else []
+
+
+def _revert_iptables(difference: Difference) -> Commands:
     _, name, before, after = difference
-    command = _quoted(name)
+    command = _shell_quote(name)
     if command.split()[3] == "-P":
         return [f"{command} {'ACCEPT' if after else 'DROP'}"]
     program, is_rule, rule = command.partition(" -A ")
@@ -109,11 +112,13 @@ def _iptables(difference: Difference) -> Commands:
     if before is None:
         return [f"{program} -D {rule}"]
     chain, _, rest = rule.partition(" ")
-    put_back = f"{program} -I {chain} {before.more} {rest} || {command}"  # its place may be gone
-    return [f"{program} -C {rule} || {put_back}"]
+    insert = (
+        f"{program} -I {chain} {before.more} {rest} || {command}"  # the chain may be shorter now
+    )
+    return [f"{program} -C {rule} || {insert}"]
 
 
-def _nft(difference: Difference) -> Commands:
+def _revert_nft(difference: Difference) -> Commands:
     _, name, _, after = difference
     chain = shlex.join(name.split()[1:4])
     if name.startswith("rule ") and after is not None:
@@ -125,12 +130,12 @@ def _nft(difference: Difference) -> Commands:
     return []
 
 
-def _sysctl(difference: Difference) -> Commands:
+def _revert_sysctl(difference: Difference) -> Commands:
     _, name, before, _ = difference
     return [f"sysctl -w {shlex.quote(f'{name}={before.value}')}"] if before else []
 
 
-def _port(difference: Difference) -> Commands:
+def _revert_port(difference: Difference) -> Commands:
     _, _, before, after = difference
     if before is not None and after is None and not before.more.isdecimal():
         return [f"systemctl start {shlex.quote(before.more)}"]
@@ -141,20 +146,20 @@ def _port(difference: Difference) -> Commands:
     return [f"systemctl stop {shlex.quote(after.more)}"]
 
 
-def _unit(difference: Difference) -> Commands:
+def _revert_unit(difference: Difference) -> Commands:
     _, name, before, _ = difference
     was_active = before is not None and before.value == "active"
     return [f"systemctl start {shlex.quote(name)}"] if was_active else []
 
 
-def _resolver(difference: Difference) -> Commands:
+def _revert_resolver(difference: Difference) -> Commands:
     link, _, setting = difference.name.partition(": ")
     old_value = difference.before.value if difference.before else ""
     if link == "Global" or not setting:
-        return []  # a file says it
+        return []  # it is set in a file
     if setting in _RESOLVER_VERBS:
-        words = [_RESOLVER_VERBS[setting], link, *(old_value.split() or [""])]
-        return [f"resolvectl {shlex.join(words)}"]
+        arguments = [_RESOLVER_VERBS[setting], link, *(old_value.split() or [""])]
+        return [f"resolvectl {shlex.join(arguments)}"]
     dnssec = re.search(r"DNSSEC=([\w-]+)", old_value)
     over_tls = "yes" if "+DNSOverTLS" in old_value else "no"
     is_default = "yes" if "+DefaultRoute" in old_value else "no"
@@ -165,7 +170,7 @@ def _resolver(difference: Difference) -> Commands:
     ]
 
 
-def _container(difference: Difference) -> Commands:
+def _revert_container(difference: Difference) -> Commands:
     name, _, setting = difference.name.partition(": ")
     _, _, before, after = difference
     if before is None or after is None:
@@ -179,9 +184,9 @@ def _container(difference: Difference) -> Commands:
     return []
 
 
-def _node(difference: Difference) -> Commands:
+def _revert_node(difference: Difference) -> Commands:
     node, _, label = difference.name.partition(": ")
-    name = shlex.quote(node)  # a worker says what it is called
+    name = shlex.quote(node)  # a worker chooses its own name
     _, _, before, after = difference
     if label and before is not None:
         return [f"docker node update --label-add {shlex.quote(f'{label}={before.value}')} {name}"]
@@ -190,20 +195,20 @@ def _node(difference: Difference) -> Commands:
     return []
 
 
-_BY_SUBJECT: Mapping[str, Callable[[Difference], Commands]] = {
-    "mount": _mount,
-    "link": _link,
-    "address": _by_ip("address"),
-    "route": _by_ip("route"),
-    "routing rule": _by_ip("rule"),
-    "neighbour": _by_ip("neighbour"),
-    "queue": _queue,
-    "iptables": _iptables,
-    "nft": _nft,
-    "sysctl": _sysctl,
-    "port": _port,
-    "unit": _unit,
-    "resolver": _resolver,
-    "container": _container,
-    "node": _node,
+_REVERT_BY_SUBJECT: Mapping[str, Callable[[Difference], Commands]] = {
+    "mount": _revert_mount,
+    "link": _revert_link,
+    "address": _revert_with_ip("address"),
+    "route": _revert_with_ip("route"),
+    "routing rule": _revert_with_ip("rule"),
+    "neighbour": _revert_with_ip("neighbour"),
+    "queue": _revert_queue,
+    "iptables": _revert_iptables,
+    "nft": _revert_nft,
+    "sysctl": _revert_sysctl,
+    "port": _revert_port,
+    "unit": _revert_unit,
+    "resolver": _revert_resolver,
+    "container": _revert_container,
+    "node": _revert_node,
 }

@@ -1,6 +1,6 @@
-"""The pictures that a node keeps: the last one whole, and the others as differences from it.
+"""Stores a node's snapshots: the latest in full, and the earlier ones as differences.
 
-They are one file, `paths.SNAPSHOTS`, which is written only when something has changed.
+They are all in one file, `paths.SNAPSHOTS`, which is written only when something has changed.
 """
 
 from __future__ import annotations
@@ -9,113 +9,123 @@ import json
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from nodeagent.diagnose.baseline.snapshots import Difference, Item, Picture, compare
+from nodeagent.diagnose.baseline.snapshots import Difference, Item, Snapshot, compare
 from nodeagent.machine import json_text
 
 FORMAT = 1
-KEPT_S = 42 * 86400.0
+RETENTION_S = 42 * 86400.0
 MAX_BYTES = 4_194_304  # of the file
-HISTORY_BYTES = 1_048_576  # of the differences in it
+MAX_HISTORY_BYTES = 1_048_576  # of the differences in it
 
 
-class Page(NamedTuple):
-    """What was different in one picture, from the one before it."""
+class HistoryEntry(NamedTuple):
+    """How one snapshot differs from the one before it."""
 
     at: float  # when it was taken, in s since 1970
     differences: list[Difference]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Album:
-    """All that is kept. Without a `latest` picture, nothing is."""
+class SnapshotHistory:
+    """All stored snapshots of a node. The history is empty if `latest` is."""
 
-    latest: Picture = field(default_factory=dict)
-    first_at: float = 0.0  # when the oldest picture was taken that the pages lead back to
-    pages: tuple[Page, ...] = ()  # the oldest first
-    well_at: float = 0.0  # of the last picture in which the node was well; 0: in none
-    worked: tuple[str, ...] = ()  # the names of the trials that succeeded then
+    latest: Snapshot = field(default_factory=dict)
+    first_at: float = 0.0  # the time of the oldest snapshot that the entries lead back to
+    entries: tuple[HistoryEntry, ...] = ()  # the oldest first
+    healthy_at: float = 0.0  # the time of the baseline, the last healthy snapshot; 0: there is none
+    passed_probes: tuple[str, ...] = ()  # the names of the active probes that passed then
 
-    def as_of(self, at: float) -> Picture:
-        """Return the last picture from before a time; the oldest, if none is."""
-        picture = {subject: dict(items) for subject, items in self.latest.items()}
-        for page in reversed(self.pages):
-            if page.at <= at:
+    def as_of(self, at: float) -> Snapshot:
+        """Return the last snapshot taken at or before a time; the oldest if there is none."""
+        snapshot = {subject: dict(items) for subject, items in self.latest.items()}
+        for entry in reversed(self.entries):
+            if entry.at <= at:
                 break
-            for subject, name, before, _ in page.differences:
+            for subject, name, before, _ in entry.differences:
                 if before is None:
-                    picture[subject].pop(name, None)
+                    snapshot[subject].pop(name, None)
                 else:
-                    picture[subject][name] = before
-        return picture
+                    snapshot[subject][name] = before
+        return snapshot
 
-    def with_picture(self, picture: Picture, at: float) -> Album:
-        """Return the album with one more picture, and without those that are too old or too many.
+    def with_snapshot(self, snapshot: Snapshot, at: float) -> SnapshotHistory:
+        """Return the history with a snapshot added, and pruned by age and size.
 
-        The way back to when the node was well is never cut: where there is no room beside it, the
-        picture is not kept.
+        The entries that lead back to the baseline are never pruned. If they leave no space for the
+        new snapshot, it is not added.
         """
         if not self.latest:
-            return replace(self, latest=picture, first_at=at)
-        pages = list(self.pages)
-        differences = compare(self.latest, picture)
+            return replace(self, latest=snapshot, first_at=at)
+        entries = list(self.entries)
+        differences = compare(self.latest, snapshot)
         if differences:
-            pages.append(Page(at, differences))
+            entries.append(HistoryEntry(at, differences))
         first_at = self.first_at
-        sizes = [len(json.dumps(page)) for page in pages]
-        while pages and (sum(sizes) > HISTORY_BYTES or pages[0].at < at - KEPT_S):
-            if 0 < self.well_at < pages[0].at:
-                if sum(sizes) > HISTORY_BYTES:
+        sizes = [len(json.dumps(entry)) for entry in entries]
+        while entries and (sum(sizes) > MAX_HISTORY_BYTES or entries[0].at < at - RETENTION_S):
+            if 0 < self.healthy_at < entries[0].at:
+                if sum(sizes) > MAX_HISTORY_BYTES:
                     return self
                 break
-            first_at = pages.pop(0).at
+            first_at = entries.pop(0).at
             sizes.pop(0)
-        latest = {**self.latest, **picture}
-        return replace(self, latest=latest, first_at=first_at, pages=tuple(pages))
+        latest = {**self.latest, **snapshot}
+        return replace(self, latest=latest, first_at=first_at, entries=tuple(entries))
 
-    def next_time(self, now: float) -> float:
-        """Return the time for the next picture: after all others, whatever the clock has done."""
-        times = [self.first_at, self.well_at, *(page.at for page in self.pages[-1:])]
+    def next_snapshot_time(self, now: float) -> float:
+        """Return the next snapshot's time: later than all others, even if the clock went back."""
+        times = [self.first_at, self.healthy_at, *(entry.at for entry in self.entries[-1:])]
         return float(max(int(now), int(max(times)) + 1))
 
     def dump(self) -> str:
-        """Return what the file holds."""
-        return json.dumps({"format": FORMAT, **vars(self)}, separators=(",", ":")) + "\n"
+        """Return the file's content. Other releases read it, so its keys must not change."""
+        data = {
+            "format": FORMAT,
+            "latest": self.latest,
+            "first_at": self.first_at,
+            "pages": self.entries,
+            "well_at": self.healthy_at,
+            "worked": self.passed_probes,
+        }
+        return json.dumps(data, separators=(",", ":")) + "\n"
 
     @classmethod
-    def parse(cls, text: str | None) -> Album:
-        """Read what `dump` returned; anything else is an empty album, and is begun anew."""
+    def parse(cls, text: str | None) -> SnapshotHistory:
+        """Read what `dump` returned; any other text gives an empty history, which starts anew."""
         try:
             data = json_text.parse(text or "")
-            album = cls(
-                latest=parse_picture(data["latest"]),
+            history = cls(
+                latest=parse_snapshot(data["latest"]),
                 first_at=json_text.time_of(data["first_at"]),
-                pages=tuple(map(_page, data["pages"])),
-                well_at=json_text.time_of(data["well_at"]),
-                worked=tuple(map(str, data["worked"])),
+                entries=tuple(map(_parse_entry, data["pages"])),
+                healthy_at=json_text.time_of(data["well_at"]),
+                passed_probes=tuple(map(str, data["worked"])),
             )
-            subjects = {each.subject for page in album.pages for each in page.differences}
-            return album if data["format"] == FORMAT and subjects <= set(album.latest) else cls()
+            subjects = {each.subject for entry in history.entries for each in entry.differences}
+            return (
+                history if data["format"] == FORMAT and subjects <= set(history.latest) else cls()
+            )
         except (ValueError, TypeError, KeyError, AttributeError):
             return cls()
 
 
-def parse_picture(data: Any) -> Picture:
-    """Read a picture from JSON; raises ValueError, TypeError or AttributeError if it is none."""
+def parse_snapshot(data: Any) -> Snapshot:
+    """Read a snapshot from JSON; raises ValueError, TypeError or AttributeError if invalid."""
     return {
-        subject: {name: _item(row) for name, row in items.items()}
+        subject: {name: _parse_item(fields) for name, fields in items.items()}
         for subject, items in data.items()
     }
 
 
-def _item(row: Any) -> Item:
-    value, at, more = row
+def _parse_item(fields: Any) -> Item:
+    value, at, more = fields
     return Item(str(value), json_text.time_of(at), str(more))
 
 
-def _page(row: Any) -> Page:
-    at, rows = row
+def _parse_entry(fields: Any) -> HistoryEntry:
+    at, stored_differences = fields
     differences = []
-    for subject, name, before, after in rows:
-        old, new = (None if item is None else _item(item) for item in (before, after))
+    for subject, name, before, after in stored_differences:
+        old, new = (None if item is None else _parse_item(item) for item in (before, after))
         differences.append(Difference(str(subject), str(name), old, new))
-    return Page(json_text.time_of(at), differences)
+    return HistoryEntry(json_text.time_of(at), differences)

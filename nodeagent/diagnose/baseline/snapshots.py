@@ -1,4 +1,4 @@
-"""What a picture of a node is, and how two of them are compared."""
+"""Defines a snapshot of a node's configuration, and compares two snapshots."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from typing import NamedTuple
 
 from nodeagent.machine.probe_protocol import Probes
 
-#: The interfaces that the Engine makes and removes with its networks.
+#: The interfaces that the Engine creates and removes with its networks.
 ENGINE_BRIDGE = re.compile(r"\bbr-[0-9a-f]{12}\b")
 
 
 class Item(NamedTuple):
-    """One thing of a node, such as a mount. Only `value` is compared."""
+    """One entry of a snapshot, such as a mount. Only `value` is compared."""
 
     value: str = ""
-    at: float = 0.0  # when it became like this, in s since 1970; 0 where it does not say
-    more: str = ""  # what it takes to tell or take back a change: a file's text, a rule's place
+    at: float = 0.0  # when it last changed, in s since 1970; 0 if unknown
+    more: str = ""  # needed to describe or revert a change: a file's text, a rule's position
 
 
-Items = dict[str, Item]  # by their names
-#: By the subject, such as `mount`. One that could not be read is left out, and is not compared.
-Picture = dict[str, Items]
+Items = dict[str, Item]  # by name
+#: Items by subject, such as `mount`. A subject that could not be read is absent, and not compared.
+Snapshot = dict[str, Items]
 
 
 class Difference(NamedTuple):
-    """One thing that is not as it was; None where it was not there, or is not."""
+    """An item that differs between two snapshots; None on the side that lacks it."""
 
     subject: str
     name: str
@@ -36,17 +36,17 @@ class Difference(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class View:
-    """What a picture is taken with."""
+class CaptureContext:
+    """What the functions that capture a snapshot need to know about the machine."""
 
     probes: Probes
     data_root: str  # the Engine's
-    running_units: frozenset[str]  # to ask one that does not run would start it
-    earlier: Picture  # files that have not been touched since are not read again
+    running_units: frozenset[str]  # a request to a unit that is not running would start it
+    previous: Snapshot  # files that have not changed since this snapshot are not read again
 
 
-def compare(before: Picture, after: Picture) -> list[Difference]:
-    """Return what differs, in the subjects that both pictures have."""
+def compare(before: Snapshot, after: Snapshot) -> list[Difference]:
+    """Return what differs, in the subjects that both snapshots have."""
     differences: list[Difference] = []
     for subject in after:
         if subject in before:
@@ -62,30 +62,30 @@ def _compare_items(subject: str, before: Items, after: Items) -> Iterator[Differ
             yield Difference(subject, name, old, new)
 
 
-def worth_telling(differences: list[Difference]) -> list[Difference]:
-    """Leave out what only comes and goes with something else, which is told.
+def without_implied(differences: list[Difference]) -> list[Difference]:
+    """Return the differences without those that merely follow from another one.
 
-    That is the address and the route of a network of the Engine's, the settings of an interface,
-    those of a container, a service or a node, which are named `web: image`, and the mode of a
-    directory on which something else is mounted.
+    Left out are the address and route of an Engine network that was created or removed; the
+    settings of an interface, container, service or node that was (they are named like `web:
+    image`); and the mode of a directory on which something else is mounted.
     """
-    come_or_gone = {
+    added_or_removed = {
         (difference.subject, difference.name)
         for difference in differences
         if difference.before is None or difference.after is None
     }
     mounts = {difference.name for difference in differences if difference.subject == "mount"}
-    told = []
+    remaining = []
     for difference in differences:
         bridge = ENGINE_BRIDGE.search(difference.name)
-        owner, has_owner, _ = difference.name.partition(": ")
-        if bridge and ("link", bridge[0]) in come_or_gone:
+        parent, has_parent, _ = difference.name.partition(": ")
+        if bridge and ("link", bridge[0]) in added_or_removed:
             continue
-        if has_owner and (difference.subject, owner) in come_or_gone:
+        if has_parent and (difference.subject, parent) in added_or_removed:
             continue
-        if difference.subject == "sysctl" and ("sysctl", difference.name) in come_or_gone:
+        if difference.subject == "sysctl" and ("sysctl", difference.name) in added_or_removed:
             continue
         if difference.subject == "file" and difference.name in mounts:
             continue
-        told.append(difference)
-    return told
+        remaining.append(difference)
+    return remaining

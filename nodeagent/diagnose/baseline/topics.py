@@ -1,4 +1,4 @@
-"""What a difference has to do with. A finding is explained by a difference of its own topic."""
+"""Assigns each difference a topic. A finding is explained by differences of a matching topic."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from nodeagent.diagnose.baseline.snapshots import Difference
 
-_SUBJECTS = {
+_TOPIC_BY_SUBJECT = {
     **dict.fromkeys(("link", "address", "route", "routing rule", "neighbour", "queue"), "network"),
     **dict.fromkeys(("iptables", "nft"), "network"),
     **dict.fromkeys(("node", "service", "maintenance"), "swarm"),
@@ -16,8 +16,8 @@ _SUBJECTS = {
     "container": "containers",
     "port": "ports",
 }
-#: What the path of a file, or the name of a package or a unit, has in it; the first that fits.
-_WORDS: Mapping[str, str] = {
+#: By topic, a pattern for a file's path or a package's or unit's name. The first match wins.
+_PATTERNS: Mapping[str, str] = {
     "": r"^/etc/nodeagent|nodeagent.*\.(service|socket|target)$",
     "names": r"resolv|^/etc/(hosts|hostname|gai\.conf)$|nss|dnsmasq|unbound|bind9|nscd",
     "engine": r"docker|containerd|\brunc\b",
@@ -29,21 +29,23 @@ _WORDS: Mapping[str, str] = {
     "time": r"timesync|chrony|\bntp|localtime|timezone",
     "units": r"systemd",
 }
-_TOPICS = {topic: re.compile(words) for topic, words in _WORDS.items()}
+_COMPILED_PATTERNS = {topic: re.compile(pattern) for topic, pattern in _PATTERNS.items()}
 
 
-def of_file(path: str) -> str:
-    """Return a file's topic; "" where it has none."""
-    return next((topic for topic, words in _TOPICS.items() if words.search(path)), "")
+def topic_of_name(path: str) -> str:
+    """Return the topic of a file's path, or of a package's or unit's name; "" if it has none."""
+    return next(
+        (topic for topic, pattern in _COMPILED_PATTERNS.items() if pattern.search(path)), ""
+    )
 
 
-def of(difference: Difference) -> str:
+def topic_of_difference(difference: Difference) -> str:
     """Return the topic of a difference; "" where it has none."""
     subject, name, _, _ = difference
     if subject == "sysctl":
         return "network" if name.startswith("net.") else "kernel"
     if subject == "file" and not name.startswith(("/etc/", "/run/", "/usr/share/", "/usr/local/")):
-        return "disks"  # a container has it
+        return "disks"  # a container mounts it
     if subject == "unit":
-        return of_file(name) or "units"
-    return _SUBJECTS.get(subject) or of_file(name)
+        return topic_of_name(name) or "units"
+    return _TOPIC_BY_SUBJECT.get(subject) or topic_of_name(name)

@@ -1,12 +1,12 @@
-"""The sources of facts for `diagnose`: they only read, all at the same time, in bounded time.
+"""Collects the facts for `diagnose` from read-only sources, concurrently and in bounded time.
 
-A `Source` has a name and a function that gets a `Context` and returns plain JSON. The modules of
-this folder declare them, diagnose/checks/__init__.py lists them all, and `collect` runs them, each
-in a thread of its own. What no source could find out in time is unknown, and no error: the command
-must answer on a machine on which half of everything hangs.
+A `FactSource` has a name and a function that takes a `Context` and returns plain JSON. The modules
+of this folder declare them, diagnose/checks/__init__.py lists them all, and `collect` runs each in
+its own thread. A fact that is not available in time is unknown, which is not an error: the command
+must answer on a machine where half of everything hangs.
 
-To look must change nothing. Above all, nothing may connect to the socket of a unit that is down,
-because systemd would start the unit: ask `Context.is_active` first.
+Collecting must change nothing. Above all, nothing may connect to the socket of a unit that is down,
+because systemd would start the unit: check `Context.is_active` first.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline.peer_baseline import Sketch
+from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
 from nodeagent.diagnose.findings import Fact, Facts, Value
 from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text
@@ -30,15 +30,15 @@ from nodeagent.spec.address import kept_address
 from nodeagent.spec.metadata import from_cache
 from nodeagent.spec.spec import Spec, load
 
-Properties = dict[str, str]  # of a unit, by their names in `systemctl show`
-Reading = tuple[str, Any, str]  # a source's name, its value, and why there is none or ""
-Tell = Callable[[JsonObject], object]  # is called for each step, with how it stands
-AskSteps = Callable[[Tell], object]
+UnitProperties = dict[str, str]  # of a unit, by their names in `systemctl show`
+Reading = tuple[str, Any, str]  # a source's name, its value, and an error or ""
+ReportStep = Callable[[JsonObject], object]  # is called with each step's result
+QuerySteps = Callable[[ReportStep], object]
 
-NOTHING_MATCHES = "exit status 1"  # of journalctl -g; where it cannot look, it says why
-TOTAL_TIMEOUT_S = 1.6  # with what starting Python takes, below the 2 s that diagnose may take
-SLOW_TIMEOUT_S = 12.0  # for trials that wait for others, on a node where nothing else is broken
-DEEP_TIMEOUT_S = 28.0  # the same below 30 s, for `diagnose --deep`
+NO_MATCH_ERROR = "exit status 1"  # of journalctl -g; on a real failure it prints a reason
+TOTAL_TIMEOUT_S = 1.6  # with Python's start-up, this stays below the 2 s that diagnose may take
+SLOW_TIMEOUT_S = 12.0  # for probes that wait for other machines, if nothing else is broken
+DEEP_TIMEOUT_S = 28.0  # likewise below 30 s, for `diagnose --deep`
 
 # All units on which a node depends, and the properties that some source or check uses.
 UNITS = (
@@ -80,18 +80,18 @@ UNIT_PROPERTIES = (
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """With what the node is compared, if not just with itself when it was last well."""
+    """What the node is compared with, if not simply its own baseline."""
 
-    sibling: Sketch | None = None  # `diagnose --like`
-    is_forgetful: bool = False  # with nothing: its owner says that it is as he wants it
-    tries_all: bool = False  # also what did not work before, to learn what works now
+    peer: BaselineDigest | None = None  # `diagnose --like`
+    ignores_baseline: bool = False  # compare with nothing: the present state is intended
+    runs_all_probes: bool = False  # even those that failed before, to learn which pass now
 
 
 class Context:
-    """What every source gets: probes, and what several sources need.
+    """What every source is given: the probes, and the data that several sources share.
 
-    Sources run at the same time, so what takes long is read once and kept. Methods raise HostError,
-    or PermissionError, as the probes do.
+    Sources run concurrently, so whatever is slow to read is read once and cached. Methods raise
+    HostError or PermissionError, as the probes do.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Context:
         probes: Probes,
         *,
         is_deep: bool = False,
-        ask_steps: AskSteps | None = None,
+        ask_steps: QuerySteps | None = None,
         comparison: Comparison = Comparison(),
     ) -> None:
         self.probes = probes
@@ -110,7 +110,7 @@ class Context:
         self._once: dict[object, tuple[threading.Lock, list[Any]]] = {}
 
     def once(self, read: Callable[[Context], Value]) -> Value:
-        """Return what `read` returns, which is called for the first source that asks."""
+        """Return `read(self)`, which is called only once; other threads wait for its result."""
         lock, values = self._once.setdefault(read, (threading.Lock(), []))
         with lock:
             if not values:
@@ -119,11 +119,11 @@ class Context:
         return value
 
     def text(self, path: object) -> str:
-        """Return what a file holds; "" if it is not there."""
+        """Return a file's content; "" if it does not exist."""
         return self.probes.read(str(path)) or ""
 
     def certificates(self, path: object) -> list[JsonObject]:
-        """Return those in a file; none where it cannot be read, which a step or a check says."""
+        """Return the certificates in a file; [] if unreadable, which is reported elsewhere."""
         with contextlib.suppress(HostError):
             pem = self.text(path)
             return self.probes.certificates(pem) if pem else []
@@ -142,14 +142,15 @@ class Context:
     def addresses(self) -> tuple[Interface, ...]:
         """Every IPv4 address of this machine, with its prefix length."""
         addresses = []
-        for name, card in self.probes.interfaces().items():
-            addresses += [Interface(name, address) for address in card["addresses"]]
+        for name, interface in self.probes.interfaces().items():
+            addresses += [Interface(name, address) for address in interface["addresses"]]
         return tuple(addresses)
 
     def load_spec(self) -> Spec:
-        """Return the spec with what the provider's metadata fills in, and with what runs Consul.
+        """Return the spec, completed with the provider's metadata and with Consul's runtime.
 
-        The latter follows steps/consul/consul_runtime.py by what can be seen from here. Raises SpecError.
+        The runtime is chosen as in steps/consul/consul_runtime.py, as far as the probes can see.
+        Raises SpecError.
         """
         spec = load(paths.SPEC, Spec)
         metadata = self.probes.read(str(paths.METADATA))
@@ -165,7 +166,7 @@ class Context:
     def spec(self) -> Spec | None:
         """The node's spec as the agent uses it, with the address that this node keeps.
 
-        None if there is none or it is wrong: the source `spec` says which.
+        None if the spec is missing or invalid: the source `spec` says which.
         """
         try:
             spec = self.load_spec()
@@ -180,7 +181,7 @@ class Context:
             return None
 
     @property
-    def units(self) -> dict[str, Properties]:
+    def units(self) -> dict[str, UnitProperties]:
         """UNIT_PROPERTIES of each of UNITS, by the unit's name.
 
         One call of systemctl serves all sources; the lock keeps the others from making their own.
@@ -192,8 +193,8 @@ class Context:
         return units
 
     @functools.cached_property
-    def _units(self) -> dict[str, Properties] | HostError:
-        """The error is kept, too: every other source would wait for its own time-out."""
+    def _units(self) -> dict[str, UnitProperties] | HostError:
+        """An error is cached too, or every other source would wait for its own timeout."""
         properties = ",".join(UNIT_PROPERTIES)
         try:
             output = self.probes.run("systemctl", "show", "-p", properties, "--", *UNITS)
@@ -201,7 +202,7 @@ class Context:
             return error
         units = {}
         for paragraph in output.strip().split("\n\n"):  # one for each unit
-            unit: Properties = {}
+            unit: UnitProperties = {}
             for line in paragraph.splitlines():
                 name, _, value = line.partition("=")
                 unit[name] = value
@@ -209,12 +210,12 @@ class Context:
                 units[unit["Id"]] = unit
         return units
 
-    def unit(self, name: str) -> Properties:
-        """Return the properties of one of UNITS; {} if systemd has not named it."""
+    def unit(self, name: str) -> UnitProperties:
+        """Return the properties of one of UNITS; {} if systemd did not list it."""
         return self.units.get(name, {})
 
     def is_active(self, unit: str) -> bool:
-        """Whether a unit runs: what is not active must not be touched, or its socket starts it."""
+        """Whether a unit runs. Connecting to the socket of an inactive unit would start it."""
         return self.unit(unit).get("ActiveState") == "active"
 
     def journal(self, *matches: str, lines: int, form: str = "cat") -> list[str]:
@@ -226,22 +227,22 @@ class Context:
         try:
             output = self.probes.run("journalctl", "-b", *matches, *options)
         except HostError as error:
-            if error.cause == NOTHING_MATCHES:
+            if error.cause == NO_MATCH_ERROR:
                 return []
             raise
         return output.splitlines()
 
 
-def twice(ask: Callable[..., str], *question: Any) -> str:
-    """Ask again what gives no answer in time: a busy machine may miss a packet."""
-    answer = ask(*question)
-    if answer == "timeout":
-        return ask(*question)
-    return answer
+def retry_on_timeout(probe: Callable[..., str], *arguments: Any) -> str:
+    """Call a probe, and once more if it times out: a busy machine may drop a packet."""
+    result = probe(*arguments)
+    if result == "timeout":
+        return probe(*arguments)
+    return result
 
 
 def as_json(text: str | None) -> Any:
-    """Return what a text holds as JSON; None if it is none."""
+    """Return the JSON value in a text; None if the text is not JSON."""
     try:
         return json_text.parse(text or "")
     except ValueError:
@@ -249,7 +250,7 @@ def as_json(text: str | None) -> Any:
 
 
 def as_object(text: str | None) -> JsonObject:
-    """Return the JSON object in a text; {} if it is none."""
+    """Return the JSON object in a text; {} if the text is anything else."""
     value = as_json(text)
     return value if isinstance(value, dict) else {}
 
@@ -266,7 +267,7 @@ def since_boot_s(unit: Mapping[str, str], event: str) -> float:
 
 @dataclass(frozen=True)
 class Source(Fact[Value]):
-    """One thing to look at. `read` returns plain JSON, or raises HostError for why it cannot."""
+    """A named source of facts. `read` returns plain JSON, or raises HostError with the reason."""
 
     read: Callable[[Context], Value]
     is_slow: bool = False  # it may wait for other machines, or for a disk
@@ -277,18 +278,18 @@ def collect(
     context: Context,
     is_enough: Callable[[Facts], bool] = lambda _: True,
 ) -> Facts:
-    """Read all sources at the same time. What fails or is late is unknown, with the reason.
+    """Read all sources concurrently. One that fails or is late is unknown, with the reason.
 
-    The time is limited for all together: TOTAL_TIMEOUT_S, or longer on a machine that is busy.
-    Slow sources are waited for until SLOW_TIMEOUT_S, unless what is known by then `is_enough`.
+    They share one time limit: TOTAL_TIMEOUT_S, or longer on a busy machine. Slow sources get until
+    SLOW_TIMEOUT_S, unless `is_enough` accepts the facts that are known by then.
     """
-    answers: queue.Queue[Reading] = queue.Queue()
+    readings: queue.Queue[Reading] = queue.Queue()
     clock = context.probes.clock
     began_s = clock()["uptime_s"]
     for source in sources:
         # Daemon threads, not a pool: one that hangs must not keep the program from ending.
         thread = threading.Thread(
-            target=_read, args=(source, context, answers), name=source.name, daemon=True
+            target=_read_source, args=(source, context, readings), name=source.name, daemon=True
         )
         thread.start()
 
@@ -300,7 +301,7 @@ def collect(
         while pending & names:
             remaining_s = limit_s - (clock()["uptime_s"] - began_s)
             try:
-                name, value, problem = answers.get(timeout=max(remaining_s, 0.001))
+                name, value, problem = readings.get(timeout=max(remaining_s, 0.001))
             except queue.Empty:
                 return
             pending.remove(name)
@@ -310,35 +311,35 @@ def collect(
                 facts.sources[name] = value
                 del facts.unknown[name]
 
-    patience = context.probes.patience
-    wait_for(set(pending), DEEP_TIMEOUT_S if context.is_deep else TOTAL_TIMEOUT_S * patience)
+    timeout_factor = context.probes.patience
+    wait_for(set(pending), DEEP_TIMEOUT_S if context.is_deep else TOTAL_TIMEOUT_S * timeout_factor)
     slow = {source.name for source in sources if source.is_slow}
     if pending & slow and not context.is_deep and not is_enough(facts):
-        wait_for(slow, SLOW_TIMEOUT_S * patience)
+        wait_for(slow, SLOW_TIMEOUT_S * timeout_factor)
     return facts
 
 
-def at_once(
-    ask: Callable[[str], Value], questions: Iterable[str], limit_s: float
+def map_concurrently(
+    function: Callable[[str], Value], names: Iterable[str], timeout_s: float
 ) -> dict[str, Value]:
-    """Ask all at the same time, and return the answers that have come in time."""
-    answers: dict[str, Value] = {}
-    asked = list(questions)
-    is_over = threading.Event()
+    """Call a function for each name in its own thread; return the results that arrive in time."""
+    results: dict[str, Value] = {}
+    all_names = list(names)
+    all_done = threading.Event()
 
-    def answer(question: str) -> None:
-        answers[question] = ask(question)
-        if len(answers) == len(asked):
-            is_over.set()
+    def call(name: str) -> None:
+        results[name] = function(name)
+        if len(results) == len(all_names):
+            all_done.set()
 
-    for question in asked:
-        threading.Thread(target=answer, args=(question,), daemon=True).start()
-    is_over.wait(limit_s if asked else 0)
-    return dict(answers)
+    for name in all_names:
+        threading.Thread(target=call, args=(name,), daemon=True).start()
+    all_done.wait(timeout_s if all_names else 0)
+    return dict(results)
 
 
-def _read(source: Source[Any], context: Context, answers: queue.Queue[Reading]) -> None:
-    """Read one source, and put what came of it into `answers`."""
+def _read_source(source: Source[Any], context: Context, readings: queue.Queue[Reading]) -> None:
+    """Read one source, and put its value or its error into `readings`."""
     value = None
     problem = ""
     try:
@@ -349,4 +350,4 @@ def _read(source: Source[Any], context: Context, answers: queue.Queue[Reading]) 
         problem = str(error)
     except Exception as error:  # noqa: BLE001  a source that crashes must not hide the others
         problem = f"bug: {type(error).__name__}: {error}"
-    answers.put((source.name, value, problem))
+    readings.put((source.name, value, problem))

@@ -1,4 +1,4 @@
-"""Whether `apt-get update` would succeed, found out without a change to the machine."""
+"""Finds out whether `apt-get update` would succeed, without changing the machine."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import re
 from nodeagent.errors import HostError
 from nodeagent.machine.probe_protocol import Probes
 
-#: Where apt writes, and the trial does not. apt makes them if they are gone.
+#: apt writes to these, but the probe does not. apt creates them if they are missing.
 DIRECTORIES = ("/var/lib/apt/lists", "/var/cache/apt")
-UPDATE_S = 10.0
-HOOK_S = 3.0
+UPDATE_TIMEOUT_S = 10.0
+HOOK_TIMEOUT_S = 3.0
 MAX_HOOKS = 3
-HOOKS = tuple(
+HOOK_OPTIONS = tuple(
     f"APT::Update::{name}" for name in ("Pre-Invoke", "Post-Invoke", "Post-Invoke-Success")
 )
 
-# Nobody's hook is run, and what is fetched stays in memory. That is the signed head of each source;
-# its list of packages too where it has no head, or apt's files were changed ($1). Then apt also
-# reads its preferences, and makes a cache of what is installed.
-_UPDATE = """
+# Runs no hooks, and downloads into a tmpfs. It fetches the signed Release file of each source, and
+# the package lists too if there is no Release file or apt's configuration has changed ($1). In the
+# latter case apt also reads its preferences and builds a cache of the installed packages.
+_UPDATE_SCRIPT = """
 set -e; mount -t tmpfs tmpfs /var/cache/apt; cd /var/cache/apt; mkdir -p lists/partial none
 cp -p /var/lib/apt/lists/*Release* lists 2>/dev/null || :
 echo '#clear APT::Update;' | tee lists.conf >heads.conf
@@ -39,43 +39,43 @@ if [ -n "$1" ]; then
         -o Dir::Cache::srcpkgcache= -o APT::Default-Release= policy apt >/dev/null
 fi
 """
-# A hook ($1) may do anything. So it runs as nobody, without a network, the daemons' sockets or
-# other processes, and what anybody may write to is in memory.
-_APART = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child")
-_HOOK = """
-for place in /run /tmp /var/tmp /dev/shm; do mount -t tmpfs tmpfs $place || exit 0; done
+# A hook ($1) may do anything. So it runs as nobody, without the network, the daemons' sockets or
+# other processes, and with a tmpfs over the world-writable directories.
+_UNSHARE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child")
+_HOOK_SCRIPT = """
+for path in /run /tmp /var/tmp /dev/shm; do mount -t tmpfs tmpfs $path || exit 0; done
 cd /tmp; exec setpriv --reuid 65534 --regid 65534 --clear-groups --no-new-privs sh -c "$1" >&2
 """
-# Words of a hook that has only missed something of that.
-_KEPT_APART = re.compile(
+# The error text of a hook that failed only because of that sandbox.
+_SANDBOX_ERROR = re.compile(
     r"(?i)denied|not permitted|\broot\b|superuser|privileg|read-only|unreachable|resol[uv]|connect"
     r"|\bbus\b|\.sock|/run/|^timeout|^unshare|^setpriv|setpriv: not found"
 )
 
 
-def update_trouble(probes: Probes, since: float) -> str:
-    """Return why apt would fail, in its words or a hook's; "" if it would not.
+def update_error(probes: Probes, since: float) -> str:
+    """Return the error with which apt or one of its hooks would fail; "" if there is none.
 
-    Hooks are tried if their files were changed `since`, in s since 1970: the others have worked.
+    Only hooks whose files changed after `since` (in s since 1970) are run: the others have worked.
     """
     search = ("find", "/etc/apt", "-newerct", f"@{since:.0f}")
     try:
-        changed = probes.run(*search, timeout_s=UPDATE_S).splitlines()
-        script = ("sh", "-c", _UPDATE, "sh", "changed" if changed else "")
-        probes.run("unshare", "--mount", *script, timeout_s=UPDATE_S)
-        troubles = (_hook_trouble(probes, *each) for each in _hooks_in(probes, changed)[:MAX_HOOKS])
-        return next(filter(None, troubles), "")
+        changed = probes.run(*search, timeout_s=UPDATE_TIMEOUT_S).splitlines()
+        script = ("sh", "-c", _UPDATE_SCRIPT, "sh", "changed" if changed else "")
+        probes.run("unshare", "--mount", *script, timeout_s=UPDATE_TIMEOUT_S)
+        errors = (_hook_error(probes, *each) for each in _hooks_in(probes, changed)[:MAX_HOOKS])
+        return next(filter(None, errors), "")
     except HostError as error:
         return " ".join(error.cause.split())[:600]
 
 
 def _hooks_in(probes: Probes, files: list[str]) -> list[tuple[str, str]]:
-    """Return each of these files with a hook of `apt-get update` that it has, and apt goes by."""
+    """Return (file, hook) for each `apt-get update` hook in these files that is in effect."""
     settings = [path for path in files if "/apt.conf" in path and not path.endswith(".d")]
     if not settings:
         return []
-    dump = ("apt-config", "dump", "--no-empty", "--format", "%v%n", *HOOKS)
-    hooks = probes.run(*dump, timeout_s=UPDATE_S).splitlines()
+    dump = ("apt-config", "dump", "--no-empty", "--format", "%v%n", *HOOK_OPTIONS)
+    hooks = probes.run(*dump, timeout_s=UPDATE_TIMEOUT_S).splitlines()
     found = []
     for path in settings:
         text = probes.read(path) or ""
@@ -83,12 +83,12 @@ def _hooks_in(probes: Probes, files: list[str]) -> list[tuple[str, str]]:
     return found
 
 
-def _hook_trouble(probes: Probes, path: str, hook: str) -> str:
-    """The hook itself is not quoted: it may have a token."""
+def _hook_error(probes: Probes, path: str, hook: str) -> str:
+    """Run a hook in a sandbox; return its error or "", but not the hook, which may hold a token."""
     try:
-        probes.run(*_APART, "sh", "-c", _HOOK, "sh", hook, timeout_s=HOOK_S)
+        probes.run(*_UNSHARE, "sh", "-c", _HOOK_SCRIPT, "sh", hook, timeout_s=HOOK_TIMEOUT_S)
     except HostError as error:
-        if not _KEPT_APART.search(error.cause):
-            words = " ".join(error.cause.split())[-200:]
-            return f"a hook in {path} fails, when tried without rights and network: {words}"
+        if not _SANDBOX_ERROR.search(error.cause):
+            error_text = " ".join(error.cause.split())[-200:]
+            return f"a hook in {path} fails, when tried without rights and network: {error_text}"
     return ""

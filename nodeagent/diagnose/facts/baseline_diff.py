@@ -1,6 +1,7 @@
-"""With what this node is compared, and what differs from that.
+"""Finds the baseline that this node is compared with, and what differs from it.
 
-That is the node itself when it was last well; or, if it never was, a sibling of its role that is.
+The baseline is the node's own last healthy snapshot. If it has never been healthy, it is the digest
+of a healthy peer with the same role.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from typing import TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.baseline import change_report, peer_baseline, snapshot_history
-from nodeagent.diagnose.baseline.capture import take
+from nodeagent.diagnose.baseline.capture import take_snapshot
 from nodeagent.diagnose.baseline.change_report import Change
-from nodeagent.diagnose.baseline.peer_baseline import Sketch
-from nodeagent.diagnose.baseline.snapshot_history import Album
-from nodeagent.diagnose.baseline.snapshots import Picture, View, compare, worth_telling
+from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
+from nodeagent.diagnose.baseline.snapshots import CaptureContext, Snapshot, compare, without_implied
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts.consul_cluster import Asker
 from nodeagent.diagnose.facts.engine_config import data_root
@@ -23,106 +24,121 @@ from nodeagent.errors import HostError
 from nodeagent.steps.records.kv_keys import Keys
 
 MAX_CHANGES = 200  # of each kind, in the facts
-EARLIER_SUBJECTS = ("file", "package")  # whose changes may show only when a program starts again
+EARLIER_SUBJECTS = ("file", "package")  # whose changes may show only when a program restarts
 
 
 @dataclass(frozen=True, kw_only=True)
-class Well:
-    """A node that was well; all is empty where none is known."""
+class Baseline:
+    """The state of a healthy node; all fields are empty if none is known."""
 
     at: float = 0.0  # in s since 1970
-    sibling: str = ""  # its name, if it is not this node
-    picture: Picture = field(default_factory=dict)
-    worked: tuple[str, ...] = ()  # the names of trials
+    peer: str = ""  # the node's name, if it is not this node
+    snapshot: Snapshot = field(default_factory=dict)
+    passed_probes: tuple[str, ...] = ()  # the names of active probes
 
 
 class Changes(TypedDict):
-    """What differs from a node that was well."""
+    """How this node differs from the baseline. The keys are part of the format of bundles."""
 
-    well_at: float  # 0: none is known
-    sibling: str
+    well_at: float  # the baseline's time; 0 if there is none
+    sibling: str  # the peer whose baseline it is; "" for this node's own
     since: list[Change]
-    earlier: list[Change]  # what was changed before that, and is still so
+    earlier: list[Change]  # changes from before the baseline that are still in effect
 
 
 NO_CHANGES: Changes = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
 
 
-def kept_album(context: Context) -> Album:
-    """Return the pictures that this node has kept."""
+def load_history(context: Context) -> SnapshotHistory:
+    """Return this node's snapshot history, empty if unreadable; needs root (PermissionError)."""
     if not context.probes.is_root():
         raise PermissionError(1, "", str(paths.SNAPSHOTS))
     with contextlib.suppress(HostError):
-        return Album.parse(context.probes.read(str(paths.SNAPSHOTS), snapshot_history.MAX_BYTES))
-    return Album()
+        return SnapshotHistory.parse(
+            context.probes.read(str(paths.SNAPSHOTS), snapshot_history.MAX_BYTES)
+        )
+    return SnapshotHistory()
 
 
-def view(context: Context) -> View:
-    """Return what a picture of this machine is taken with."""
+def capture_context(context: Context) -> CaptureContext:
+    """Return what is needed to capture a snapshot of this machine."""
     running: frozenset[str] = frozenset()
     with contextlib.suppress(HostError):
         running = frozenset(filter(context.is_active, context.units))
-    return View(
+    return CaptureContext(
         probes=context.probes,
         data_root=data_root(context),
         running_units=running,
-        earlier=context.once(kept_album).latest,
+        previous=context.once(load_history).latest,
     )
 
 
-def picture_now(context: Context) -> Picture:
-    """Return the picture of this node as it is."""
-    return take(context.once(view))
+def current_snapshot(context: Context) -> Snapshot:
+    """Take a snapshot of this node, without storing it."""
+    return take_snapshot(context.once(capture_context))
 
 
-def well(context: Context) -> Well:
-    """Return the node with which this one is compared."""
-    if context.comparison.is_forgetful:
-        return Well()
-    kept = context.once(kept_album)
-    if kept.well_at and not context.comparison.sibling:
-        return Well(at=kept.well_at, picture=kept.as_of(kept.well_at), worked=kept.worked)
-    sketch = context.comparison.sibling or _sibling(context)
-    if sketch is None:
-        return Well()
-    return Well(at=sketch.at, sibling=sketch.node, picture=sketch.picture, worked=sketch.worked)
+def find_baseline(context: Context) -> Baseline:
+    """Return the baseline that this node is compared with: its own, or a peer's."""
+    if context.comparison.ignores_baseline:
+        return Baseline()
+    history = context.once(load_history)
+    if history.healthy_at and not context.comparison.peer:
+        return Baseline(
+            at=history.healthy_at,
+            snapshot=history.as_of(history.healthy_at),
+            passed_probes=history.passed_probes,
+        )
+    digest = context.comparison.peer or _read_peer_digest(context)
+    if digest is None:
+        return Baseline()
+    return Baseline(
+        at=digest.at, peer=digest.node, snapshot=digest.snapshot, passed_probes=digest.passed_probes
+    )
 
 
-def _sibling(context: Context) -> Sketch | None:
+def _read_peer_digest(context: Context) -> BaselineDigest | None:
+    """Return the digest that Consul has for this node's role; None if there is none."""
     if context.spec is None:
         return None
-    return Sketch.parse(read_key(context, Keys(context.spec.key_prefix).sketch(context.spec.role)))
+    return BaselineDigest.parse(
+        read_consul_key(context, Keys(context.spec.key_prefix).sketch(context.spec.role))
+    )
 
 
-def read_key(context: Context, key: str) -> str:
-    """Return a value of the cluster's record; "" where there is none, or no server answers."""
+def read_consul_key(context: Context, key: str) -> str:
+    """Return a value from Consul's KV store; "" if there is none, or no server answers."""
     value, _ = Asker(context.probes).ask(f"kv/{key}?raw&stale")
     return value if isinstance(value, str) else ""
 
 
-def _changes(context: Context) -> Changes:
-    before = context.once(well)
-    if not before.at:
+def _diff_from_baseline(context: Context) -> Changes:
+    baseline = context.once(find_baseline)
+    if not baseline.at:
         return NO_CHANGES
-    now = context.once(picture_now)
-    found = Changes(well_at=before.at, sibling=before.sibling, since=[], earlier=[])
-    if before.sibling:
-        for difference in worth_telling(compare(before.picture, peer_baseline.alike(now))):
-            found["since"].append({**change_report.told(difference, 0, 0), "take_back": []})
-        return found
-    kept = context.once(kept_album)
-    found["since"] = change_report.since(kept, before.at, now)[:MAX_CHANGES]
-    until_well = replace(kept, pages=tuple(page for page in kept.pages if page.at <= before.at))
+    current = context.once(current_snapshot)
+    diff = Changes(well_at=baseline.at, sibling=baseline.peer, since=[], earlier=[])
+    if baseline.peer:
+        differences = compare(baseline.snapshot, peer_baseline.comparable_part(current))
+        for difference in without_implied(differences):
+            diff["since"].append({**change_report.told(difference, 0, 0), "take_back": []})
+        return diff
+    history = context.once(load_history)
+    diff["since"] = change_report.changes_since(history, baseline.at, current)[:MAX_CHANGES]
+    until_baseline = replace(
+        history, entries=tuple(entry for entry in history.entries if entry.at <= baseline.at)
+    )
     latest = {
-        (change["subject"], change["name"]): change for change in change_report.kept(until_well)
+        (change["subject"], change["name"]): change
+        for change in change_report.recorded_changes(until_baseline)
     }
-    for change in found["since"]:
+    for change in diff["since"]:
         latest.pop((change["subject"], change["name"]), None)
     earlier = [change for change in latest.values() if change["subject"] in EARLIER_SUBJECTS]
     earlier = [change for change in earlier if change["topic"]]
-    found["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MAX_CHANGES:]
-    return found
+    diff["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MAX_CHANGES:]
+    return diff
 
 
-CHANGES = Source("changes", _changes, is_slow=True)
+CHANGES = Source("changes", _diff_from_baseline, is_slow=True)
 SOURCES = (CHANGES,)

@@ -1,7 +1,7 @@
-"""Consul on this node as it is: its container or unit, its files, its log.
+"""Facts about Consul on this node: its container or unit, its files and its log.
 
-What Consul itself answers is in peers.py. Whether its files say what they should is for the steps
-`secrets` and `consul` to tell.
+What Consul's API answers is in consul_cluster.py. The steps `secrets` and `consul` decide whether
+its files have the right content.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from nodeagent.machine.consul_api import section
 from nodeagent.machine.probe_protocol import Probes
 
 MAX_ENTRIES = 60  # of the log
-MAX_TIMES = 5  # of each entry
+MAX_TIMESTAMPS = 5  # of each entry
 _NEVER = "0001-01-01T00:00:00Z"  # as Go and Docker write a time that is not set
 
 LogLine = tuple[float, str]  # when it was logged, in s since 1970, and the line
 
 
 class ConsulStatus(TypedDict, total=False):
-    """How Consul's container or unit stands."""
+    """The state of Consul's container or unit."""
 
     kind: str  # container | unit
     engine: str  # why the System Engine does not answer; then nothing else is known
@@ -46,7 +46,7 @@ class OwnCertificate(TypedDict):
 
 
 class ConsulFiles(TypedDict):
-    config: dict[str, str]  # `problem`: why consul.json is of no use, to follow its name; or ""
+    config: dict[str, str]  # `problem`: why consul.json is unusable, to follow its name; or ""
     keys_since: float  # when keys.json was written, in s since 1970
     certificate: OwnCertificate | None
 
@@ -56,13 +56,13 @@ class LogEntry(TypedDict):
 
     text: str
     count: int
-    at: float  # when last, in s since 1970
-    times: list[int]  # the last MAX_TIMES
+    at: float  # when it was last logged, in s since 1970
+    times: list[int]  # the last MAX_TIMESTAMPS
 
 
 class ConsulLog(TypedDict, total=False):
     path: str  # "" for the journal
-    is_up: bool  # Consul runs, so that its last line may be old
+    is_up: bool  # Consul runs, in which case its last line may be old
     last: float  # when that line was logged
     entries: list[LogEntry]  # the latest last
 
@@ -76,7 +76,7 @@ def _runs_as_unit(context: Context) -> bool:
     return spec is not None and spec.consul.runtime != "container"
 
 
-def _status(context: Context) -> ConsulStatus:
+def _consul_status(context: Context) -> ConsulStatus:
     if _runs_as_unit(context):
         return _unit_status(context)
     return _container_status(context)
@@ -114,13 +114,13 @@ def _container_status(context: Context) -> ConsulStatus:
     container = answer.body
     state = container["State"]
     restarts = container.get("RestartCount", 0)
-    started_at = _time(state.get("StartedAt") or _NEVER)
+    started_at = _parse_docker_time(state.get("StartedAt") or _NEVER)
     now = context.probes.clock()["now"]
     pid = int(state.get("Pid") or 0)
     status = state["Status"]
     if status == "running" and pid and not process(context, pid)["state"]:
         status = "lost"  # as the adapter of that Engine calls it
-    is_well = status == "running" and not restarts
+    is_healthy = status == "running" and not restarts
     return {
         "kind": "container",
         "status": status,
@@ -129,12 +129,12 @@ def _container_status(context: Context) -> ConsulStatus:
         "age_s": round(now - started_at),
         "is_oom": bool(state.get("OOMKilled")),
         "error": state.get("Error", ""),
-        "holders": {} if is_well else _port_holders(context.probes),
+        "holders": {} if is_healthy else _port_holders(context.probes),
     }
 
 
 def _port_holders(probes: Probes) -> dict[str, Process]:
-    """Who has the ports that Consul needs, where it may be another program."""
+    """Return the programs other than Consul that listen on its ports, by port."""
     holders: dict[str, Process] = {}
     for listener in probes.listeners():
         port = listener["port"]
@@ -147,16 +147,17 @@ def _port_holders(probes: Probes) -> dict[str, Process]:
 # -- its files
 
 
-def _files(context: Context) -> ConsulFiles:
+def _consul_files(context: Context) -> ConsulFiles:
     keys_file = context.probes.stat(str(paths.CONSUL_KEYS))
     return {
         "config": {"problem": _config_problem(context.probes)},
         "keys_since": keys_file.mtime_s if keys_file else 0.0,
-        "certificate": _certificate(context),
+        "certificate": _own_certificate(context),
     }
 
 
 def _config_problem(probes: Probes) -> str:
+    """Return why consul.json is unusable, as text to follow its name; "" if it is usable."""
     try:
         text = probes.read(str(paths.CONSUL_CONFIG))
         if text is None:
@@ -169,8 +170,8 @@ def _config_problem(probes: Probes) -> str:
     return "" if isinstance(config, dict) else "is not a JSON object"
 
 
-def _certificate(context: Context) -> OwnCertificate | None:
-    """None where there is none that can be read, which the step `secrets` says."""
+def _own_certificate(context: Context) -> OwnCertificate | None:
+    """Describe Consul's certificate; None if it is unreadable, which the step `secrets` reports."""
     try:
         pem = context.text(paths.CONSUL_CERTIFICATE)
         if not pem:
@@ -188,11 +189,11 @@ def _certificate(context: Context) -> OwnCertificate | None:
 # -- its log
 
 
-def _log(context: Context) -> ConsulLog:
-    return _journal(context) if _runs_as_unit(context) else _container_log(context)
+def _consul_log(context: Context) -> ConsulLog:
+    return _unit_log(context) if _runs_as_unit(context) else _container_log(context)
 
 
-def _journal(context: Context) -> ConsulLog:
+def _unit_log(context: Context) -> ConsulLog:
     """Read Consul's part of the journal: `1795487561.250000 server1 consul[70]: MESSAGE`."""
     journal = context.journal("-u", paths.CONSUL_UNIT, lines=300, form="short-unix")
     lines = []
@@ -201,7 +202,7 @@ def _journal(context: Context) -> ConsulLog:
         if logged_at.replace(".", "", 1).isdigit():
             message = rest.partition("]: ")[2]
             lines.append((float(logged_at), message))
-    return _summary(lines, "", is_up=context.is_active(paths.CONSUL_UNIT))
+    return _summarise_log(lines, "", is_up=context.is_active(paths.CONSUL_UNIT))
 
 
 def _container_log(context: Context) -> ConsulLog:
@@ -215,19 +216,19 @@ def _container_log(context: Context) -> ConsulLog:
             continue
         directory = name.removesuffix("config.v2.json")
         path = f"{directory}{container.get('ID', '')}-json.log"
-        end = context.probes.tail(path) or ""
+        tail = context.probes.tail(path) or ""
         lines = []
-        for text in end.splitlines():
-            row = as_object(text)
-            if row:  # the first one may be torn
-                logged_at = _time(row["time"])
-                lines.append((logged_at, row["log"]))
+        for text in tail.splitlines():
+            record = as_object(text)
+            if record:  # the first line may be cut off
+                logged_at = _parse_docker_time(record["time"])
+                lines.append((logged_at, record["log"]))
         state = section(container, "State")
-        return _summary(lines, path, is_up=bool(state.get("Running")))
-    return _summary([], "", is_up=False)
+        return _summarise_log(lines, path, is_up=bool(state.get("Running")))
+    return _summarise_log([], "", is_up=False)
 
 
-def _summary(lines: Iterable[LogLine], path: str, *, is_up: bool) -> ConsulLog:
+def _summarise_log(lines: Iterable[LogLine], path: str, *, is_up: bool) -> ConsulLog:
     """Return each warning or error of these lines once, with how often and when it was logged."""
     entries: dict[str, LogEntry] = {}
     logged_at = 0.0
@@ -235,24 +236,24 @@ def _summary(lines: Iterable[LogLine], path: str, *, is_up: bool) -> ConsulLog:
         if not consul_log.is_trouble(line):
             continue
         message = consul_log.message_of(line)
-        earlier = entries.pop(message, None)  # and put back at the end: the order is by last time
+        earlier = entries.pop(message, None)  # re-added below, to order the entries by last time
         earlier_times = earlier["times"] if earlier else []
         entries[message] = {
             "at": round(logged_at, 3),
             "text": message,
             "count": earlier["count"] + 1 if earlier else 1,
-            "times": [*earlier_times, round(logged_at)][-MAX_TIMES:],
+            "times": [*earlier_times, round(logged_at)][-MAX_TIMESTAMPS:],
         }
     latest = list(entries.values())[-MAX_ENTRIES:]
     return {"path": path, "is_up": is_up, "last": logged_at, "entries": latest}
 
 
-def _time(text: str) -> float:
-    """Docker's `2026-11-24T02:32:40.075864602Z` in s since 1970."""
+def _parse_docker_time(text: str) -> float:
+    """Convert Docker's `2026-11-24T02:32:40.075864602Z` to s since 1970."""
     return datetime.fromisoformat(f"{text[:19]}+00:00").timestamp()
 
 
-CONSUL_STATUS = Source("consul.status", _status)
-CONSUL_FILES = Source("consul.files", _files)
-CONSUL_LOG = Source("consul.log", _log)
+CONSUL_STATUS = Source("consul.status", _consul_status)
+CONSUL_FILES = Source("consul.files", _consul_files)
+CONSUL_LOG = Source("consul.log", _consul_log)
 SOURCES = (CONSUL_STATUS, CONSUL_FILES, CONSUL_LOG)

@@ -1,8 +1,8 @@
-"""The running Engine as it shows itself, and what it needs around it: iptables, bridges, DNS.
+"""Facts about the running Engine, and about what it depends on: iptables, bridges and DNS.
 
-No source here touches the Engine's socket while its unit is inactive, for systemd would then start
-the Engine. Such a source returns something empty instead. What the Engine is told, which is known
-while it is down, comes from `engine_config`.
+No source here touches the Engine's socket while its unit is inactive, because systemd would then
+start the Engine. Such a source returns an empty value instead. The Engine's configuration, which
+can be read while it is down, is in engine_config.py.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object, twice
+from nodeagent.diagnose.facts import Context, Source, as_object, retry_on_timeout
 from nodeagent.diagnose.facts.engine_config import data_root, decoded, options_in
 from nodeagent.errors import HostError
 from nodeagent.machine import stored_containers
@@ -26,23 +26,23 @@ from nodeagent.spec.engine_options import Options
 from nodeagent.steps.engine.engine_state import FIRST_LINE, QUIET_LINE
 
 SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
-PING_TIMEOUT_S = 1.1  # longer than a busy machine takes: an Engine that is later hangs
+PING_TIMEOUT_S = 1.1  # longer than a busy machine needs: a slower Engine counts as hung
 CALL_TIMEOUT_S = 0.6
 DNS_TIMEOUT_S = 0.35
 JOURNAL_LINES = 200
 MAX_LINES = 60  # of the Engine's log
 MAX_CHARACTERS = 400  # of each of these lines
 MAX_INSPECTED = 5  # containers, each with a call of its own
-MAX_SERVERS = 2  # of DNS: each is asked twice
+MAX_DNS_SERVERS = 2  # each may be queried twice
 MAX_RULES = 50
 MAX_LOGS = 3
 PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
 BIG_LOG_BYTES = 1 << 30
-STARTING = ("Starting docker.service", "Starting Docker ")  # systemd's words
-TOKEN = CONSUL_TOKEN  # others ask for it here
+STARTING_LINES = ("Starting docker.service", "Starting Docker ")  # as systemd logs it
+TOKEN = CONSUL_TOKEN  # the checks import it from here
 
 
-def ask_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     """Return the body of the Engine's answer; raises HostError for any status but 200."""
     answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
     if answer.status != 200:
@@ -51,24 +51,26 @@ def ask_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -
     return answer.body
 
 
-def networks_of(context: Context, driver: str, timeout_s: float) -> list[JsonObject] | None:
+def networks_with_driver(
+    context: Context, driver: str, timeout_s: float
+) -> list[JsonObject] | None:
     """Return the Engine's networks of one driver; None where it does not list them."""
     if not context.is_active(paths.ENGINE_UNIT):
         return None
     path = f"/networks?filters=%7B%22driver%22:%5B%22{driver}%22%5D%7D"
     try:
-        networks = ask_engine(context, path, timeout_s)
+        networks = query_engine(context, path, timeout_s)
     except HostError:  # a manager without a leader does not answer
         return None
     return networks if isinstance(networks, list) else []
 
 
-def _object(value: Any) -> JsonObject:
+def _object_or_empty(value: Any) -> JsonObject:
     """Return a JSON object as it is, and {} for anything else."""
     return dict(value) if isinstance(value, Mapping) else {}
 
 
-def _text(answer: JsonObject, key: str) -> str:
+def _text_field(answer: JsonObject, key: str) -> str:
     """Return a field as text; "" if the Engine leaves it out."""
     return str(answer.get(key, ""))
 
@@ -85,8 +87,8 @@ class Ping(TypedDict, total=False):
     by: str  # the name that the server gives itself
 
 
-def _socket(context: Context) -> Ping:
-    """A directory is in the way of an Engine that does not run, too."""
+def _ping_socket(context: Context) -> Ping:
+    """Ping the Engine's socket. A directory at its path is reported even if the Engine is down."""
     file = context.probes.stat(str(paths.ENGINE_SOCKET))
     if file is not None and file.is_directory:
         return {"state": "directory"}
@@ -104,7 +106,7 @@ class Info(TypedDict, total=False):
     """What checks need of GET /info and GET /version; nothing while the Engine is down."""
 
     version: str
-    api: list[str]  # the oldest version that it speaks, and the newest
+    api: list[str]  # the oldest and the newest API version that it supports
     options: Options
     driver: str
     root: str
@@ -115,32 +117,32 @@ class Info(TypedDict, total=False):
     containers: int | None
 
 
-def _info(context: Context) -> Info:
+def _engine_info(context: Context) -> Info:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
-    info = _object(ask_engine(context, "/info"))
-    version = _object(ask_engine(context, "/version"))
-    firewall = _object(info.get("FirewallBackend"))
+    info = _object_or_empty(query_engine(context, "/info"))
+    version = _object_or_empty(query_engine(context, "/version"))
+    firewall = _object_or_empty(info.get("FirewallBackend"))
     warnings = info.get("Warnings") or []
     return {
-        "version": _text(info, "ServerVersion"),
-        "api": [_text(version, "MinAPIVersion"), _text(version, "ApiVersion")],
+        "version": _text_field(info, "ServerVersion"),
+        "api": [_text_field(version, "MinAPIVersion"), _text_field(version, "ApiVersion")],
         "options": options_shown(info),
-        "driver": _text(info, "Driver"),
-        "root": _text(info, "DockerRootDir"),
+        "driver": _text_field(info, "Driver"),
+        "root": _text_field(info, "DockerRootDir"),
         "warnings": [str(warning) for warning in warnings],
-        "firewall": _text(firewall, "Driver"),
-        "proxies": _proxies(context, info),
+        "firewall": _text_field(firewall, "Driver"),
+        "proxies": _probe_proxies(context, info),
         "images": info.get("Images"),
         "containers": info.get("Containers"),
     }
 
 
-def _proxies(context: Context, info: JsonObject) -> dict[str, str]:
-    """Return how a connection to each of the Engine's proxies goes, by `HOST:PORT`."""
+def _probe_proxies(context: Context, info: JsonObject) -> dict[str, str]:
+    """Return the result of connecting to each of the Engine's proxies, by `HOST:PORT`."""
     answers = {}
     for key in ("HttpProxy", "HttpsProxy"):
-        url = urllib.parse.urlsplit(_text(info, key))
+        url = urllib.parse.urlsplit(_text_field(info, key))
         if url.hostname:
             port = url.port or PROXY_PORTS.get(url.scheme, 80)
             answers[f"{url.hostname}:{port}"] = context.probes.connect(url.hostname, port)
@@ -163,111 +165,112 @@ class Log(TypedDict):
     reloaded_s: float  # since 1970; 0 if it was not reloaded
 
 
-def _log(context: Context) -> Log:
+def _engine_log(context: Context) -> Log:
     """Return the Engine's errors and warnings since its last start, and when it was reloaded.
 
     Its other lines are left out: some show keys of the Swarm.
     """
     lines = context.journal("-u", paths.ENGINE_UNIT, lines=JOURNAL_LINES)
-    trouble: list[str] = []
+    problems: list[str] = []
     reloaded_s = 0.0
     for line in lines:
-        if FIRST_LINE in line or line.startswith(STARTING):
-            trouble = []  # it was another run's
+        if FIRST_LINE in line or line.startswith(STARTING_LINES):
+            problems = []  # those were from an earlier run
             reloaded_s = 0.0
         if "Got signal to reload" in line:
             reloaded_s = max(reloaded_s, line_time(line))
         if not QUIET_LINE.search(line):
-            trouble.append(line[:MAX_CHARACTERS])
-    return {"lines": trouble[-MAX_LINES:], "reloaded_s": reloaded_s}
+            problems.append(line[:MAX_CHARACTERS])
+    return {"lines": problems[-MAX_LINES:], "reloaded_s": reloaded_s}
 
 
 # -- containers
 
-# The status of a container that has just begun, as the Engine words it.
-YOUNG = re.compile(r"Up (Less than a second|[1-9] seconds?)\b")
+# The status of a container that has just started, as the Engine prints it.
+JUST_STARTED = re.compile(r"Up (Less than a second|[1-9] seconds?)\b")
 
 
-class Ending(TypedDict):
-    """How a container has ended last, and how often it was started again."""
+class ContainerExit(TypedDict):
+    """A container's last exit, and how often it has been restarted."""
 
     name: str
     restarts: int
     error: str
     status: int
-    is_killed: bool  # for want of memory
+    is_killed: bool  # by the OOM killer
 
 
-def _loops(context: Context) -> list[Ending]:
-    """Return containers that may end as soon as they are started, with how often and why."""
+def _restart_loops(context: Context) -> list[ContainerExit]:
+    """Return the containers that may be in a restart loop, each with its last exit."""
     if not context.is_active(paths.ENGINE_UNIT):
         return []
-    containers = ask_engine(context, "/containers/json?all=1")
+    containers = query_engine(context, "/containers/json?all=1")
     if not isinstance(containers, list):
         return []
     suspects = []
-    for container in map(_object, containers):
-        status = _text(container, "Status")
+    for container in map(_object_or_empty, containers):
+        status = _text_field(container, "Status")
         is_restarting = container.get("State") == "restarting"
-        if is_restarting or YOUNG.match(status):
+        if is_restarting or JUST_STARTED.match(status):
             suspects.append(container["Id"])
-    return [_how_it_ended(context, id_) for id_ in suspects[:MAX_INSPECTED]]
+    return [_last_exit(context, id_) for id_ in suspects[:MAX_INSPECTED]]
 
 
-def _how_it_ended(context: Context, id_: str) -> Ending:
-    container = _object(ask_engine(context, f"/containers/{id_}/json"))
-    state = _object(container.get("State"))
+def _last_exit(context: Context, id_: str) -> ContainerExit:
+    container = _object_or_empty(query_engine(context, f"/containers/{id_}/json"))
+    state = _object_or_empty(container.get("State"))
     name = str(container.get("Name", id_))
     return {
         "name": name.lstrip("/"),
         "restarts": container.get("RestartCount", 0),
-        "error": _text(state, "Error"),
+        "error": _text_field(state, "Error"),
         "status": state.get("ExitCode", 0),
         "is_killed": bool(state.get("OOMKilled")),
     }
 
 
-def _unrestarted(context: Context) -> list[str]:
-    """Return the running containers that nobody starts again when they have ended with the Engine.
+def _containers_without_restart(context: Context) -> list[str]:
+    """Return the running containers that would stay stopped after a restart of the Engine.
 
-    Those of a Swarm are replaced, and those with a restart policy are started. One that is removed
-    as it ends (`--rm`) cannot be. Read from the Engine's files, for it may not answer.
+    Swarm tasks are replaced, and containers with a restart policy are restarted. One that is
+    removed on exit (`--rm`) cannot be started again. This reads the Engine's files, because the
+    Engine may not answer.
     """
     if not context.is_active(paths.ENGINE_UNIT):
         return []
     names = []
     for container in stored_containers.read_all(context.probes, data_root(context)):
-        is_taken_care_of = container["service"] or container["policy"] != "no"
+        is_restarted = container["service"] or container["policy"] != "no"
         is_up = container["state"] in ("running", "paused")
-        if is_up and not is_taken_care_of and not container["is_passing"]:
+        if is_up and not is_restarted and not container["is_passing"]:
             names.append(container["name"])
     return sorted(names)
 
 
 # A line of `ps` with the seconds for which a docker-proxy has run, its protocol and its port.
-PROXY = re.compile(r" *(\d+) \S*docker-proxy .*-proto (\w+) .*-host-port (\d+) ")
+DOCKER_PROXY_LINE = re.compile(r" *(\d+) \S*docker-proxy .*-proto (\w+) .*-host-port (\d+) ")
 
 
-def _ports(context: Context) -> dict[str, int]:
-    """Return ports that the Engine keeps for no container (`8080/tcp`), and for how many seconds.
+def _leaked_ports(context: Context) -> dict[str, int]:
+    """Return the ports (`8080/tcp`) that a docker-proxy holds for no container, with its age in s.
 
-    The containers are listed before the processes: one that ends meanwhile is still on the list,
-    and the port of one that starts meanwhile is young.
+    The containers are listed before the processes: one that exits meanwhile is still on the list,
+    and the proxy of one that starts meanwhile has a low age.
     """
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     published = set()
-    for container in ask_engine(context, "/containers/json"):
+    for container in query_engine(context, "/containers/json"):
         for port in container["Ports"]:
             published.add(f"{port.get('PublicPort')}/{port['Type']}")
     pid = context.units[paths.ENGINE_UNIT]["MainPID"]
     processes = context.probes.run("ps", "-ww", "-o", "etimes=,args=", "--pid", pid, "--ppid", pid)
-    kept = {}
-    for age_s, protocol, number in PROXY.findall(processes):
+    leaked = {}
+    for age_s, protocol, number in DOCKER_PROXY_LINE.findall(processes):
         port = f"{number}/{protocol}"
         if port not in published:
-            kept[port] = int(age_s)
-    return kept
+            leaked[port] = int(age_s)
+    return leaked
 
 
 class BigLog(TypedDict):
@@ -276,7 +279,7 @@ class BigLog(TypedDict):
     name: str  # of its container
 
 
-def _logs(context: Context) -> list[BigLog]:
+def _big_logs(context: Context) -> list[BigLog]:
     """Return the biggest logs of containers, above BIG_LOG_BYTES, with the containers' names."""
     folder = f"{data_root(context)}/containers"
     sizes = []
@@ -290,7 +293,7 @@ def _logs(context: Context) -> list[BigLog]:
     for size_bytes, path in sizes[:MAX_LOGS]:
         id_, _, _ = path.removeprefix(f"{folder}/").partition("/")
         container = as_object(context.text(f"{folder}/{id_}/{CONTAINER_FILE}"))
-        name = _text(container, "Name").lstrip("/") or id_[:12]
+        name = _text_field(container, "Name").lstrip("/") or id_[:12]
         logs.append(BigLog(path=path, size_bytes=size_bytes, name=name))
     return logs
 
@@ -306,7 +309,7 @@ class Chains(TypedDict, total=False):
     masqueraded: list[str]  # networks
 
 
-def _firewall(context: Context) -> Chains:
+def _engine_chains(context: Context) -> Chains:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     chains: list[str] = []
@@ -335,15 +338,15 @@ def _firewall(context: Context) -> Chains:
 class OtherChains(TypedDict, total=False):
     shown: str  # nft | legacy: the rule set that `iptables` shows
     name: str  # the other one
-    chains: int  # of the Engine's, in the other one
-    drops: bool  # by its policy for FORWARD
+    chains: int  # how many of the Engine's chains the other one has
+    drops: bool  # the other one's FORWARD policy is DROP
 
 
-def _other_rules(context: Context) -> OtherChains:
-    """Return the Engine's rules where `iptables` does not look; {} if there is no such place.
+def _other_rule_set(context: Context) -> OtherChains:
+    """Describe the Engine's chains in the rule set that `iptables` does not show; {} if none.
 
-    The kernel goes by two rule sets, nft's and the older one, and `iptables` is a link to the
-    program for one of them.
+    The kernel applies two rule sets, nftables and legacy, and `iptables` is a link to the program
+    for one of them.
     """
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
@@ -367,33 +370,33 @@ class Bridges(TypedDict):
     networks: list[BridgeNetwork] | None  # None where the Engine does not list them
 
 
-def _bridges(context: Context) -> Bridges:
-    """Return the networks that need a bridge; the source `net.cards` has those that there are."""
-    networks = networks_of(context, "bridge", CALL_TIMEOUT_S)
+def _bridge_networks(context: Context) -> Bridges:
+    """Return the networks that need a bridge; the source `net.cards` lists the existing bridges."""
+    networks = networks_with_driver(context, "bridge", CALL_TIMEOUT_S)
     if networks is None:
         return {"networks": None}
     return {"networks": [_bridge_network(network) for network in networks]}
 
 
 def _bridge_network(network: JsonObject) -> BridgeNetwork:
-    """The Engine makes up the name of a network's interface if nobody gave one."""
-    name = _text(network, "Name")
-    bridge = _text(_object(network.get("Options")), "com.docker.network.bridge.name")
+    """Return a network with its bridge's name, which the Engine generates unless it was given."""
+    name = _text_field(network, "Name")
+    bridge = _text_field(_object_or_empty(network.get("Options")), "com.docker.network.bridge.name")
     if not bridge:
-        bridge = name if name == "docker_gwbridge" else f"br-{_text(network, 'Id')[:12]}"
+        bridge = name if name == "docker_gwbridge" else f"br-{_text_field(network, 'Id')[:12]}"
     return {"name": name, "bridge": bridge}
 
 
-def _dns(context: Context) -> dict[str, str]:
+def _probe_dns_servers(context: Context) -> dict[str, str]:
     """Return what each DNS server that daemon.json names answers.
 
-    `loopback` ones are not asked: in a container, another machine answers there than here.
+    A `loopback` server is not queried: in a container, that address is not this machine.
     """
     servers = options_in(decoded(context.text(paths.DAEMON_JSON))).get("dns")
     if not isinstance(servers, list):
         return {}
     answers = {}
-    for server in servers[:MAX_SERVERS]:
+    for server in servers[:MAX_DNS_SERVERS]:
         try:
             is_loopback = ipaddress.ip_address(server).is_loopback
         except ValueError:
@@ -401,34 +404,34 @@ def _dns(context: Context) -> dict[str, str]:
         if is_loopback:
             answers[server] = "loopback"
             continue
-        question = (server, 53, "localhost.", "A", DNS_TIMEOUT_S)
-        answers[server] = twice(context.probes.ask_dns, *question)
+        query = (server, 53, "localhost.", "A", DNS_TIMEOUT_S)
+        answers[server] = retry_on_timeout(context.probes.ask_dns, *query)
     return answers
 
 
 # -- the port of a classic Swarm
 
 
-class Classic(TypedDict, total=False):
+class ClassicPort(TypedDict, total=False):
     """What the step `port` does not see of an Engine in a classic Swarm; nothing in any other."""
 
-    is_token_in_use: bool  # the running Engine shows Consul the one that is on the disk
+    is_token_in_use: bool  # the running Engine uses the Consul token that is on the disk
     certificate: JsonObject  # as `Probes.certificates` describes it; {} if it cannot be read
 
 
-def _port(context: Context) -> Classic:
+def _classic_port(context: Context) -> ClassicPort:
     if context.mode != "classic":
         return {}
-    token = _token(context.text(paths.ENGINE_ENVIRONMENT).splitlines())
+    token = _find_token(context.text(paths.ENGINE_ENVIRONMENT).splitlines())
     pid = context.unit(paths.ENGINE_UNIT).get("MainPID", "0")
     variables = context.probes.read(f"/proc/{pid}/environ")
-    is_token_in_use = variables is None or _token(variables.split("\0")) == token
+    is_token_in_use = variables is None or _find_token(variables.split("\0")) == token
     certificate = next(iter(context.certificates(paths.ENGINE_CERTIFICATE)), {})
     return {"is_token_in_use": is_token_in_use, "certificate": certificate}
 
 
-def _token(assignments: Iterable[str]) -> str:
-    """Return the token among variables with their values; or ""."""
+def _find_token(assignments: Iterable[str]) -> str:
+    """Return the Consul token among `NAME=VALUE` assignments; "" if there is none."""
     for assignment in assignments:
         name, _, value = assignment.partition("=")
         if name == TOKEN:
@@ -436,18 +439,18 @@ def _token(assignments: Iterable[str]) -> str:
     return ""
 
 
-PING = Source("engine.socket", _socket)
-INFO = Source("engine.info", _info)
-LOG = Source("engine.log", _log)
-LOOPS = Source("engine.loops", _loops)
-UNRESTARTED = Source("engine.unrestarted", _unrestarted)
-KEPT_PORTS = Source("engine.ports", _ports)
-BIG_LOGS = Source("engine.logs", _logs)
-CHAINS = Source("engine.firewall", _firewall)
-OTHER_CHAINS = Source("engine.firewall.other", _other_rules)
-BRIDGES = Source("engine.bridges", _bridges)
-DNS_ANSWERS = Source("engine.dns", _dns)
-CLASSIC = Source("engine.port", _port)
+PING = Source("engine.socket", _ping_socket)
+INFO = Source("engine.info", _engine_info)
+LOG = Source("engine.log", _engine_log)
+LOOPS = Source("engine.loops", _restart_loops)
+UNRESTARTED = Source("engine.unrestarted", _containers_without_restart)
+KEPT_PORTS = Source("engine.ports", _leaked_ports)
+BIG_LOGS = Source("engine.logs", _big_logs)
+CHAINS = Source("engine.firewall", _engine_chains)
+OTHER_CHAINS = Source("engine.firewall.other", _other_rule_set)
+BRIDGES = Source("engine.bridges", _bridge_networks)
+DNS_ANSWERS = Source("engine.dns", _probe_dns_servers)
+CLASSIC = Source("engine.port", _classic_port)
 SOURCES = (
     PING,
     INFO,

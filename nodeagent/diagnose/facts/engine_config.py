@@ -1,4 +1,4 @@
-"""What the Engine is told: daemon.json, its unit's flags, its program, what the agent applied.
+"""Facts about the Engine's configuration: daemon.json, flags, dockerd, what the agent applied.
 
 Facts go into bundles that people send to others, so values that may be secret are masked here, and
 all checks work without them. Nothing here touches the Engine's socket, and all of it is known while
@@ -27,23 +27,23 @@ from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT, Options
 from nodeagent.steps.swarm.mode import SWARM_STATE
 
 # Keys whose texts may be secret: proxies are given with passwords, some log drivers with tokens.
-SECRET = re.compile(r"(?i)token|secret|passw|credential|api-?key|proxy")
+SECRET_KEY = re.compile(r"(?i)token|secret|passw|credential|api-?key|proxy")
 
 # Options whose value is a file that has to be there.
 FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")
 
 CLOCK_TOLERANCE_S = 1.0  # between a file's time and systemd's, which come from two clocks
-MAX_CHARACTERS = 400  # of the Engine's words on its file
+MAX_CHARACTERS = 400  # of dockerd's error about daemon.json
 
 
 # -- daemon.json
 
 
 class JsonProblem(TypedDict):
-    """Where a text ends to be JSON."""
+    """Where and why a text is not valid JSON."""
 
     kind: str  # empty | html | encoding | comma | syntax
-    words: str  # complete "daemon.json …"
+    words: str  # a message that completes "daemon.json …"
     line: int  # from 1 on; 0 where the decoder does not say
     column: int
 
@@ -52,16 +52,16 @@ class OptionsFile(TypedDict, total=False):
     """daemon.json. One that cannot be read has a `state`, and little else."""
 
     state: str  # absent | dangling (a link to nothing) | directory | unreadable | file
-    why: str  # it is unreadable
+    why: str  # why it is unreadable
     mtime_s: float
-    options: Any  # without secrets; an object, if all is well
+    options: Any  # without secrets; an object, if the file is valid
     problem: JsonProblem | None
     twice: list[str]  # names that are given more than once
-    has_mark: bool  # of its byte order
-    missing: list[str]  # `OPTION PATH`, where no file is
+    has_mark: bool  # a byte order mark
+    missing: list[str]  # `OPTION PATH` for each file that does not exist
 
 
-def _file(context: Context) -> OptionsFile:
+def _options_file(context: Context) -> OptionsFile:
     path = str(paths.DAEMON_JSON)
     stat = context.probes.stat(path)
     if stat is None:
@@ -99,51 +99,51 @@ def _missing_files(context: Context, options: Options) -> list[str]:
 def decoded(text: str) -> OptionsFile:
     """Return the options in a text, without secrets, and what is wrong with it as JSON.
 
-    Unlike `engine_options.parse`, which refuses a file, this reads all that some Engine takes.
+    Unlike `engine_options.parse`, which refuses a file, this reads whatever any Engine accepts.
     """
-    without_mark = text.removeprefix("\ufeff")
-    file = OptionsFile(has_mark=without_mark != text, twice=[], problem=None, options={})
+    without_bom = text.removeprefix("\ufeff")
+    file = OptionsFile(has_mark=without_bom != text, twice=[], problem=None, options={})
 
-    def note_repeated(pairs: list[tuple[str, Any]]) -> JsonObject:
+    def record_duplicates(pairs: list[tuple[str, Any]]) -> JsonObject:
         counts = Counter(name for name, _ in pairs)
         file["twice"] += [name for name in sorted(counts) if counts[name] > 1]
         return dict(pairs)
 
     try:
-        file["options"] = masked(json_text.parse(without_mark, note_repeated))
+        file["options"] = mask_secrets(json_text.parse(without_bom, record_duplicates))
     except json.JSONDecodeError as error:
-        file["problem"] = _syntax_error(without_mark, error)
+        file["problem"] = _syntax_error(without_bom, error)
     except ValueError as error:
         file["problem"] = JsonProblem(kind="syntax", words=f"holds {error}", line=0, column=0)
     return file
 
 
 def _syntax_error(text: str, error: json.JSONDecodeError) -> JsonProblem:
-    """Return what is wrong in the decoder's words, but where these mislead."""
+    """Describe a syntax error with the decoder's message, except where that would mislead."""
     up_to_comma = text[: error.pos + 1].rstrip("]}").rstrip()
     comma_at = len(up_to_comma) - 1
     if not text.strip():
-        kind, words = "empty", "is empty"
+        kind, message = "empty", "is empty"
     elif text.lstrip().startswith("<"):
-        kind, words = "html", "holds HTML or XML (it begins with <), not JSON"
+        kind, message = "html", "holds HTML or XML (it begins with <), not JSON"
     elif text.startswith(("\ufffd", "\0"), error.pos):
-        kind, words = "encoding", "is not UTF-8 text"
+        kind, message = "encoding", "is not UTF-8 text"
     elif re.match(r",\s*[]}]", text[comma_at:]):
-        kind, words = "comma", "has a trailing comma"
-        error = json.JSONDecodeError(words, text, comma_at)  # some Pythons stop at the bracket
+        kind, message = "comma", "has a trailing comma"
+        error = json.JSONDecodeError(message, text, comma_at)  # some Pythons stop at the bracket
     else:
         found = repr(text[error.pos]) if error.pos < len(text) else "its end"
-        kind, words = "syntax", f"is not JSON: {error.msg.removesuffix(' at')} at {found}"
-    return JsonProblem(kind=kind, words=words, line=error.lineno, column=error.colno)
+        kind, message = "syntax", f"is not JSON: {error.msg.removesuffix(' at')} at {found}"
+    return JsonProblem(kind=kind, words=message, line=error.lineno, column=error.colno)
 
 
-def masked(value: Any, key: str = "") -> Any:
+def mask_secrets(value: Any, key: str = "") -> Any:
     """Return a value, at any depth, without texts that may be secret by the names of their keys."""
     if isinstance(value, dict):
-        return {name: masked(inner, name) for name, inner in value.items()}
+        return {name: mask_secrets(inner, name) for name, inner in value.items()}
     if isinstance(value, list):
-        return [masked(entry, key) for entry in value]
-    if isinstance(value, str) and SECRET.search(key):
+        return [mask_secrets(entry, key) for entry in value]
+    if isinstance(value, str) and SECRET_KEY.search(key):
         return "[redacted]"
     return value
 
@@ -155,7 +155,7 @@ class Flag(TypedDict):
     """An option on the Engine's command line."""
 
     values: list[str]
-    place: str  # the file that gives it
+    place: str  # the file that sets it
 
 
 class EngineService(TypedDict):
@@ -164,12 +164,12 @@ class EngineService(TypedDict):
     flags: dict[str, Flag]  # by their names in daemon.json
     drop_ins: list[str]
     environment_files: list[str]
-    containerd: str  # the socket that it is told to use; "" for none
+    containerd: str  # the socket that it is configured to use; "" for none
     has_containerd: bool
 
 
 def _show_unit(context: Context) -> tuple[tuple[Word, ...], list[str], list[str]]:
-    """Return the command of docker.service, its drop-ins, and its files of environment.
+    """Return the command of docker.service, its drop-ins, and its environment files.
 
     The variables of these files are put into the command.
     """
@@ -183,11 +183,11 @@ def _show_unit(context: Context) -> tuple[tuple[Word, ...], list[str], list[str]
     return systemd.command(values, texts), drop_ins, environment_files
 
 
-def _unit(context: Context) -> EngineService:
+def _engine_service(context: Context) -> EngineService:
     command, drop_ins, environment_files = _show_unit(context)
     flags = {}
     for key, flag in engine_options.flags(command).items():
-        flags[key] = Flag(values=masked(list(flag.values), key), place=flag.place)
+        flags[key] = Flag(values=mask_secrets(list(flag.values), key), place=flag.place)
     containerd = ""
     has_containerd = True
     if "containerd" in flags:
@@ -203,17 +203,17 @@ def _unit(context: Context) -> EngineService:
     }
 
 
-class Program(TypedDict):
+class DockerdProgram(TypedDict):
     """The installed dockerd, which may be newer than the one that runs."""
 
     version: str  # "" if there is none
-    # None where it does not matter, or the Engine runs and so has shown it: to find it out takes a
-    # search through the whole program.
+    # Whether it supports Consul as its cluster-store. None if that does not matter, or the Engine
+    # runs and so has proved it: finding out means searching the whole binary.
     has_consul: bool | None
-    refusal: str | None  # of daemon.json: "" if it takes the file, None if it cannot be asked
+    refusal: str | None  # of daemon.json: "" if it accepts the file, None if it cannot be asked
 
 
-def _program(context: Context) -> Program:
+def _dockerd_program(context: Context) -> DockerdProgram:
     program = next(filter(context.has, dockerd_flags.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
@@ -223,21 +223,21 @@ def _program(context: Context) -> Program:
     names_store = engine_options.names_store(context.text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = Dockerd().has_consul()
-    refusal = _refusal(context, program, version)
+    refusal = _validation_error(context, program, version)
     return {"version": version, "has_consul": has_consul, "refusal": refusal}
 
 
-def _refusal(context: Context, program: Path, version: str) -> str | None:
-    """Return what the Engine's program says against daemon.json; None if it cannot be asked.
+def _validation_error(context: Context, program: Path, version: str) -> str | None:
+    """Return dockerd's error about daemon.json; "" if it accepts it, None if it cannot be asked.
 
-    One before 23.0 cannot without a file of ours beside it, and diagnose writes none. Only root can
-    have it read the keys that daemon.json names.
+    An Engine before 23.0 can validate only with the help of another file, and diagnose writes none.
+    Only root can have it read the keys that daemon.json names.
     """
     if not context.has(paths.DAEMON_JSON) or not context.probes.is_root():
         return None
     if not version or version_of(version) < VALIDATE_SINCE:
         return None
-    if _works_with_file(context):
+    if _runs_with_current_file(context):
         return ""
     try:
         command, _, _ = _show_unit(context)
@@ -250,8 +250,8 @@ def _refusal(context: Context, program: Path, version: str) -> str | None:
     return ""
 
 
-def _works_with_file(context: Context) -> bool:
-    """Whether the installed program runs, and has taken daemon.json as it is now.
+def _runs_with_current_file(context: Context) -> bool:
+    """Whether the installed program runs, and has accepted the present daemon.json.
 
     The Engine has read the file at its start, or the agent has seen it work since.
     """
@@ -272,7 +272,7 @@ def _works_with_file(context: Context) -> bool:
 # -- what the agent applied
 
 
-class Applied(TypedDict):
+class AppliedOptions(TypedDict):
     """What the agent has put into daemon.json."""
 
     options: Options  # flat
@@ -280,13 +280,13 @@ class Applied(TypedDict):
     is_busy: bool  # it is about to restart the Engine, or to see whether it runs as it should
 
 
-def _record(context: Context) -> Applied:
+def _applied_options(context: Context) -> AppliedOptions:
     try:
         record = engine_options.Record.parse(context.probes.read(str(paths.ENGINE_RECORD)))
-    except ValueError:  # the step `engine` says so
+    except ValueError:  # the step `engine` reports it
         return {"options": {}, "since": 0.0, "is_busy": False}
     is_busy = bool(record.trial) or context.has(paths.ENGINE_RESTART_PENDING)
-    return {"options": masked(record.options), "since": record.since, "is_busy": is_busy}
+    return {"options": mask_secrets(record.options), "since": record.since, "is_busy": is_busy}
 
 
 # -- the data-root
@@ -295,8 +295,8 @@ def _record(context: Context) -> Applied:
 def data_root(context: Context) -> str:
     """Return where the Engine keeps its data, by its flags and its file.
 
-    Several sources ask, so this goes by what they all have of the unit. It misses a flag that
-    stands in a variable, such as $DOCKER_OPTS of /etc/default/docker.
+    Several sources call this, so it uses only the unit properties that they share. It misses a flag
+    that is set in a variable, such as $DOCKER_OPTS of /etc/default/docker.
     """
     start = ""
     with contextlib.suppress(HostError):  # a full disk may be why systemd does not answer
@@ -309,7 +309,7 @@ def data_root(context: Context) -> str:
 
 
 class DataRoot(TypedDict):
-    """The Engine's directory of data, as far as it is known from outside."""
+    """The Engine's data-root, as far as it can be inspected without the Engine."""
 
     path: str
     is_there: bool  # also true for a link to nothing
@@ -321,11 +321,11 @@ class DataRoot(TypedDict):
     has_swarm: bool
     images: dict[str, int]  # their number, by the storage driver that keeps them
     containers: int
-    default_images: dict[str, int]  # what is left in the usual place, if this is another one
+    default_images: dict[str, int]  # those left in the default data-root, if this is another one
     default_containers: int
 
 
-def _root(context: Context) -> DataRoot:
+def _inspect_data_root(context: Context) -> DataRoot:
     root = data_root(context)
     stat = context.probes.stat(root)
     is_there = bool(context.probes.glob(root))
@@ -335,7 +335,7 @@ def _root(context: Context) -> DataRoot:
     default_images: dict[str, int] = {}
     default_containers = 0
     if root != str(DEFAULT_DATA_ROOT):
-        default_images = _images(context, str(DEFAULT_DATA_ROOT))
+        default_images = _count_images(context, str(DEFAULT_DATA_ROOT))
         default_containers = len(context.probes.glob(f"{DEFAULT_DATA_ROOT}/containers/*"))
     return {
         "path": root,
@@ -343,17 +343,17 @@ def _root(context: Context) -> DataRoot:
         "is_directory": bool(stat and stat.is_directory),
         "link": link,
         "uid": stat.uid if stat else 0,
-        "not_mounted": _not_mounted(context, root),
+        "not_mounted": _missing_mount(context, root),
         "entries": len(context.probes.glob(f"{root}/*")),
         "has_swarm": context.has(f"{root}/{SWARM_STATE}"),
-        "images": _images(context, root),
+        "images": _count_images(context, root),
         "containers": len(context.probes.glob(f"{root}/containers/*")),
         "default_images": default_images,
         "default_containers": default_containers,
     }
 
 
-def _images(context: Context, root: str) -> dict[str, int]:
+def _count_images(context: Context, root: str) -> dict[str, int]:
     """Return how many images each storage driver has kept there."""
     images: Counter[str] = Counter()
     for path in context.probes.glob(f"{root}/image/*/imagedb/content/sha256/*"):
@@ -363,8 +363,8 @@ def _images(context: Context, root: str) -> dict[str, int]:
     return images
 
 
-def _not_mounted(context: Context, root: str) -> str:
-    """Return the place at or above a directory that fstab(5) has a disk for, and that has none."""
+def _missing_mount(context: Context, root: str) -> str:
+    """Return an fstab(5) mount point at or above `root` that is not mounted, or ""."""
     mount_points: list[str] = []
     for line in context.text("/proc/mounts").splitlines():
         _, mount_point, *_ = line.split()
@@ -373,20 +373,20 @@ def _not_mounted(context: Context, root: str) -> str:
         fields = line.split()
         if len(fields) < 4:
             continue
-        device, place, _, options, *_ = fields
+        device, fstab_mount_point, _, options, *_ = fields
         if device.startswith("#") or "noauto" in options:
             continue
-        path = place.rstrip("/")
+        path = fstab_mount_point.rstrip("/")
         if not path or path in mount_points:
             continue
         if f"{root}/".startswith(f"{path}/"):
-            return place
+            return fstab_mount_point
     return ""
 
 
-OPTIONS_FILE = Source("engine.file", _file)
-ENGINE_SERVICE = Source("engine.unit", _unit)
-PROGRAM = Source("engine.program", _program)
-APPLIED = Source("engine.record", _record)
-DATA_ROOT = Source("engine.root", _root)
+OPTIONS_FILE = Source("engine.file", _options_file)
+ENGINE_SERVICE = Source("engine.unit", _engine_service)
+PROGRAM = Source("engine.program", _dockerd_program)
+APPLIED = Source("engine.record", _applied_options)
+DATA_ROOT = Source("engine.root", _inspect_data_root)
 SOURCES = (OPTIONS_FILE, ENGINE_SERVICE, PROGRAM, APPLIED, DATA_ROOT)

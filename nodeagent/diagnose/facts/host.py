@@ -4,7 +4,7 @@ Each function reads one source of `SOURCES` and returns plain JSON, which diagno
 judges. The keys are part of the format of bundles (`diagnose --bundle`), which other releases read:
 add some, and rename none.
 
-What is absent on a machine is left out or empty. Only a failure to look raises HostError, and the
+What is absent on a machine is left out or empty. Only a failure to read raises HostError, and the
 whole source is unknown then.
 """
 
@@ -26,12 +26,12 @@ from nodeagent.machine.probe_protocol import Probes
 from nodeagent.steps.node import data_disks, kernel
 
 JOURNAL = "/var/log/journal"
-SHORT = 0.1  # the share of free space below which what takes it is looked for
+LOW_SPACE_SHARE = 0.1  # with less free space than this, find out what takes the space
 MAX_DESCRIPTORS = 20_000  # of open files that are looked at
 MAX_DELETED = 5
 MAX_FILES = 500  # that are looked at in each directory of logs
-# Files that daemons of a node write to all the time: the latest shows how late it is at least.
-WRITTEN = (
+# Files that daemons of a node write to all the time: the newest is a lower bound for the time.
+OFTEN_WRITTEN_FILES = (
     f"{JOURNAL}/*/system.journal",
     f"{paths.CONSUL_DATA}/serf/local.snapshot",
     f"{paths.CONSUL_DATA}/raft/raft.db",
@@ -46,8 +46,8 @@ CERTIFICATES = (
     str(paths.ENGINE_CERTIFICATE),
 )
 SWARM_CERTIFICATES = "swarm/certificates/*.crt"  # below the Engine's data-root
-# Where a cloud tells its machines of themselves, and with the header Date what time it is.
-METADATA = "http://169.254.169.254/"
+# The cloud's metadata service, whose Date header gives the time.
+METADATA_URL = "http://169.254.169.254/"
 
 # The kernel's two lines on each kill, of mm/oom_kill.c: which limit was reached and by whom, then
 # what was killed. The number is the process's id.
@@ -55,10 +55,10 @@ OOM_LIMIT = re.compile(r"oom-kill:constraint=(\w+).*task_memcg=([^,]*),.*pid=(\d
 OOM_KILL = re.compile(r"Killed process (\d+) \(([^)]*)\)")
 
 MODULES = ("overlay", "vxlan", "bridge", "br_netfilter", "veth")
-REFUSAL = re.compile(  # modprobe.d(5)
+MODULE_BLACKLISTING = re.compile(  # modprobe.d(5)
     r"^[ \t]*(?:blacklist[ \t]+(\S+)|install[ \t]+(\S+)[ \t]+(?:/usr)?/bin/(?:false|true)).*$", re.M
 )
-MODULE_LIST_BYTES = 4_194_304  # of modules.dep, of which Probes.read returns 256 KiB otherwise
+MAX_MODULE_LIST_BYTES = 4_194_304  # for modules.dep; by default Probes.read returns only 256 KiB
 # proc(5) and Documentation/admin-guide/sysctl
 SYSCTLS = {
     "ip_forward": "net/ipv4/ip_forward",
@@ -86,43 +86,43 @@ class AbsentDisk(TypedDict):
 
 class Disks(TypedDict):
     places: dict[str, FileSystem]  # by each directory that a node writes to
-    biggest: list[list[Any]]  # logs, as path and size in bytes, if one of them is short of space
+    biggest: list[list[Any]]  # logs, as path and size in bytes, if a disk is short of space
     not_mounted: list[AbsentDisk]
 
 
-def _disks(context: Context) -> Disks:
-    places = _places(context)
+def _disk_facts(context: Context) -> Disks:
+    file_systems = _file_systems(context)
     biggest = []
-    if any(map(_is_short, places.values())):
+    if any(map(_is_low_on_space, file_systems.values())):
         biggest = _biggest_logs(context.probes, data_root(context))
-    return {"places": places, "biggest": biggest, "not_mounted": _not_mounted(context)}
+    return {"places": file_systems, "biggest": biggest, "not_mounted": _unmounted_disks(context)}
 
 
-def _places(context: Context) -> dict[str, FileSystem]:
+def _file_systems(context: Context) -> dict[str, FileSystem]:
     roots = ("/", data_root(context), _containerd_root(context))
-    places = {}
+    file_systems = {}
     logs = (JOURNAL, f"{data_root(context)}/containers")
     for directory in (*roots, str(paths.STATE), *logs, "/run", str(paths.RUN)):
         space = context.probes.space(directory)
         if space is not None:
-            places[directory] = cast(FileSystem, vars(space))
-    return places
+            file_systems[directory] = cast(FileSystem, vars(space))
+    return file_systems
 
 
-def _is_short(space: FileSystem) -> bool:
-    return space["free_bytes"] < SHORT * space["size_bytes"]
+def _is_low_on_space(space: FileSystem) -> bool:
+    return space["free_bytes"] < LOW_SPACE_SHARE * space["size_bytes"]
 
 
-def _not_mounted(context: Context) -> list[AbsentDisk]:
+def _unmounted_disks(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
-    places = systemd.places_of_mounts(Path(_containerd_root(context)))
+    mount_points = systemd.places_of_mounts(Path(_containerd_root(context)))
     try:
         if not context.is_active(data_disks.CONTAINERD_UNIT):  # or systemd does not answer
             return []
-        output = context.probes.run(*systemd.command_for_mounts(places))
+        output = context.probes.run(*systemd.command_for_mounts(mount_points))
     except HostError:
         return []
-    mounts = systemd.read_mounts(places, output)
+    mounts = systemd.read_mounts(mount_points, output)
     return [
         {"place": str(mount.place), "disk": mount.disk} for mount in mounts if not mount.is_mounted
     ]
@@ -153,9 +153,9 @@ def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
 class DeletedFile(TypedDict):
     """A file without a name, which takes its space for as long as a process has it open."""
 
-    path: str  # that it had
+    path: str  # before it was deleted
     size_bytes: int
-    disk_bytes: int  # the size of its file system, by which that is known
+    disk_bytes: int  # the size of its file system, which identifies it
     inode: int
     pid: int
     program: str
@@ -163,13 +163,13 @@ class DeletedFile(TypedDict):
     is_log: bool  # the process writes to it, and cannot read it
 
 
-def _deleted(context: Context) -> list[DeletedFile]:
+def _open_deleted_files(context: Context) -> list[DeletedFile]:
     """Return the biggest deleted files that are still open, if a disk is short of space."""
-    if not any(map(_is_short, _places(context).values())):
+    if not any(map(_is_low_on_space, _file_systems(context).values())):
         return []
     sizes = []
     for descriptor in context.probes.glob("/proc/[0-9]*/fd/*")[:MAX_DESCRIPTORS]:
-        with contextlib.suppress(HostError, PermissionError):  # not ours to see
+        with contextlib.suppress(HostError, PermissionError):  # we may not see it
             file = context.probes.stat(descriptor)
             if file and file.link.endswith(" (deleted)") and not file.link.startswith("/memfd:"):
                 sizes.append((file.size_bytes, descriptor, file.link.removesuffix(" (deleted)")))
@@ -188,8 +188,8 @@ def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile |
     if space is None or flags is None:
         return None
     output = context.probes.run("stat", "-L", "-c", "%h %i %b %B", descriptor)
-    names, inode, blocks, block_bytes = map(int, output.split())
-    if names:
+    link_count, inode, blocks, block_bytes = map(int, output.split())
+    if link_count:
         return None
     return {
         "path": path,
@@ -204,11 +204,11 @@ def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile |
 
 
 class Kill(TypedDict):
-    """A program that the kernel has killed for want of memory."""
+    """A program that the kernel's OOM killer has killed."""
 
     at: float  # in s since 1970
     program: str
-    unit: str  # "" where it was of none
+    unit: str  # "" if it was in no unit
     is_machine: bool  # False: it reached its container's limit, and the machine had memory left
 
 
@@ -218,8 +218,8 @@ class Memory(TypedDict):
     killed: list[Kill]  # since boot, oldest first
 
 
-def _memory(context: Context) -> Memory:
-    """Return how much memory there is, and which programs were killed for want of it since boot.
+def _memory_facts(context: Context) -> Memory:
+    """Return how much memory there is, and which programs were OOM-killed since boot.
 
     The kernel counts its kills. The journal, which takes longer, is only read if there are any.
     """
@@ -231,7 +231,7 @@ def _memory(context: Context) -> Memory:
     if kills and kills[1] != "0":
         pattern = "oom-kill:constraint|Killed process"
         log = context.journal("-k", "-g", pattern, lines=40, form="short-unix")
-        killed = _killed(log)
+        killed = _parse_oom_kills(log)
     return {
         "total_kib": int(sizes.get("MemTotal", 0)),
         "available_kib": int(sizes.get("MemAvailable", 0)),
@@ -239,7 +239,8 @@ def _memory(context: Context) -> Memory:
     }
 
 
-def _killed(journal: list[str]) -> list[Kill]:
+def _parse_oom_kills(journal: list[str]) -> list[Kill]:
+    """Return the OOM kills in lines of the kernel's journal."""
     limits = {pid: (kind, cgroup) for kind, cgroup, pid in OOM_LIMIT.findall("\n".join(journal))}
     kills = []
     for line in journal:
@@ -261,18 +262,18 @@ class ValidFrom(TypedDict):
 
 
 class TimeBounds(TypedDict):
-    """What shows a wrong clock."""
+    """The evidence by which a wrong clock is detected."""
 
     newest: list[Any]  # when the latest file was written, and its path; [] for none
     certificates: list[ValidFrom]
-    their_lead_s: float | None  # of the metadata service's clock
+    their_lead_s: float | None  # how far the metadata service's clock is ahead
 
 
-def _clock(context: Context) -> TimeBounds:
-    """Return what shows a wrong clock: the latest file, certificates, and a neighbour's time."""
+def _time_bounds(context: Context) -> TimeBounds:
+    """Return evidence of the real time: the newest file, certificates, the metadata service."""
     probes = context.probes
     written = []
-    for pattern in WRITTEN:
+    for pattern in OFTEN_WRITTEN_FILES:
         for path in probes.glob(pattern):
             file = probes.stat(path)
             if file is not None:
@@ -286,14 +287,14 @@ def _clock(context: Context) -> TimeBounds:
     return {
         "newest": list(max(written, default=())),
         "certificates": certificates,
-        "their_lead_s": _lead_s(context),
+        "their_lead_s": _metadata_clock_lead_s(context),
     }
 
 
-def _lead_s(context: Context) -> float | None:
-    """Return how far the metadata service's clock is ahead of ours; None where it tells nothing."""
+def _metadata_clock_lead_s(context: Context) -> float | None:
+    """Return how far the metadata service's clock is ahead of ours; None if that is unknown."""
     try:
-        answer = context.probes.get(METADATA, timeout_s=0.3)
+        answer = context.probes.get(METADATA_URL, timeout_s=0.3)
         date = answer.headers.get("date", "")
         their_time = email.utils.parsedate_to_datetime(date)
     except (HostError, ValueError, TypeError):
@@ -309,7 +310,7 @@ class MachineNames(TypedDict):
     hostname: str  # for the next boot, hostname(5)
 
 
-def _identity(context: Context) -> MachineNames:
+def _machine_names(context: Context) -> MachineNames:
     """Return what the machine is called by itself, its firmware and its provider; "" for unknown.
 
     The source `identity` has what the node recorded of the same.
@@ -329,17 +330,17 @@ def _identity(context: Context) -> MachineNames:
     }
 
 
-class Kernel(TypedDict):
+class KernelFacts(TypedDict):
     release: str
     is_container: bool
-    is_modular: bool  # one with all built in has nothing to load
-    has_modules: bool  # the directory of this release's
+    is_modular: bool  # a kernel with everything built in has nothing to load
+    has_modules: bool  # the module directory of this release exists
     modules: dict[str, str]
     refused: dict[str, list[str]]
     cgroups: int  # hierarchies that are mounted
 
 
-def _kernel(context: Context) -> Kernel:
+def _kernel_facts(context: Context) -> KernelFacts:
     release = context.text("/proc/sys/kernel/osrelease").strip()
     modules_root = "/lib/modules"
     if not context.has(modules_root) and context.has("/usr/lib/modules"):
@@ -350,19 +351,19 @@ def _kernel(context: Context) -> Kernel:
     cgroups = re.findall(r"^\S+ \S+ cgroup2? ", context.text("/proc/mounts"), re.M)
     return {
         "release": release,
-        "is_container": any(context.has(mark) for mark in kernel.CONTAINER_MARKS),
+        "is_container": any(context.has(marker) for marker in kernel.CONTAINER_MARKS),
         "is_modular": bool(loaded),
         "has_modules": context.has(modules_directory),
         "modules": _module_states(context, modules_directory, loaded),
-        "refused": _refused_modules(context),
+        "refused": _blacklisted_modules(context),
         "cgroups": len(cgroups),
     }
 
 
 def _module_states(context: Context, directory: str, loaded: set[str]) -> dict[str, str]:
     """Return for each of MODULES: loaded | built in | there (it can be loaded) | missing."""
-    built_in = context.probes.read(f"{directory}/modules.builtin", MODULE_LIST_BYTES) or ""
-    loadable = context.probes.read(f"{directory}/modules.dep", MODULE_LIST_BYTES) or ""
+    built_in = context.probes.read(f"{directory}/modules.builtin", MAX_MODULE_LIST_BYTES) or ""
+    loadable = context.probes.read(f"{directory}/modules.dep", MAX_MODULE_LIST_BYTES) or ""
     states = {}
     for name in MODULES:
         file = re.compile(rf"/{name.replace('_', '[_-]')}\.ko")
@@ -377,7 +378,7 @@ def _module_states(context: Context, directory: str, loaded: set[str]) -> dict[s
     return states
 
 
-def _refused_modules(context: Context) -> dict[str, list[str]]:
+def _blacklisted_modules(context: Context) -> dict[str, list[str]]:
     """Return those of MODULES that a file forbids to load, each with the file and its line."""
     configs = (
         *context.probes.glob("/etc/modprobe.d/*.conf"),
@@ -385,7 +386,7 @@ def _refused_modules(context: Context) -> dict[str, list[str]]:
     )
     refused = {}
     for path in configs:
-        for refusal in REFUSAL.finditer(context.text(path)):
+        for refusal in MODULE_BLACKLISTING.finditer(context.text(path)):
             written_name = refusal[1] or refusal[2]
             name = written_name.replace("-", "_")
             if name in MODULES:
@@ -394,7 +395,7 @@ def _refused_modules(context: Context) -> dict[str, list[str]]:
     return refused
 
 
-def _settings(context: Context) -> dict[str, int]:
+def _kernel_settings(context: Context) -> dict[str, int]:
     """Return the kernel's settings, and how full its tables are, as far as this kernel has them."""
     numbers = {}
     for name, path in SYSCTLS.items():
@@ -411,11 +412,11 @@ def _settings(context: Context) -> dict[str, int]:
     return numbers
 
 
-DISKS = Source("host.disks", _disks)
-DELETED = Source("host.deleted", _deleted)
-MEMORY = Source("host.memory", _memory)
-TIME_BOUNDS = Source("host.clock", _clock)
-MACHINE = Source("host.identity", _identity)
-KERNEL = Source("host.kernel", _kernel)
-SETTINGS = Source("host.settings", _settings)
+DISKS = Source("host.disks", _disk_facts)
+DELETED = Source("host.deleted", _open_deleted_files)
+MEMORY = Source("host.memory", _memory_facts)
+TIME_BOUNDS = Source("host.clock", _time_bounds)
+MACHINE = Source("host.identity", _machine_names)
+KERNEL = Source("host.kernel", _kernel_facts)
+SETTINGS = Source("host.settings", _kernel_settings)
 SOURCES = (DISKS, DELETED, MEMORY, TIME_BOUNDS, MACHINE, KERNEL, SETTINGS)

@@ -1,8 +1,8 @@
 """Facts about the network: interfaces, routes, ports, firewall, other machines, name servers.
 
-Each source returns plain JSON, which the checks in network.py, other_machines.py, firewall.py and
-names.py judge. Bundles from other machines hold the same, so a key that is renamed here is missing
-there. tests/golden/facts.server.json has the facts of a healthy server.
+Each source returns plain JSON, which the checks in network.py, node_reachability.py,
+firewall_trace.py and host_dns.py judge. Bundles from other machines hold the same, so a key that is
+renamed here is missing there. tests/golden/facts.server.json has the facts of a healthy server.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from functools import partial
 from typing import TypedDict, TypeVar, cast
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object, twice
+from nodeagent.diagnose.facts import Context, Source, as_object, retry_on_timeout
 from nodeagent.diagnose.facts.consul_cluster import Asker
-from nodeagent.diagnose.facts.engine import networks_of
+from nodeagent.diagnose.facts.engine import networks_with_driver
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api
 from nodeagent.machine.model import JsonObject
@@ -29,10 +29,10 @@ from nodeagent.steps.node import dns
 from nodeagent.steps.node.resolv_conf import MAX_SERVERS, STUB_SERVERS, asks_resolved, servers_in
 
 T = TypeVar("T")
-Place = tuple[str, int]  # an address and a TCP port
-Answers = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
+TcpEndpoint = tuple[str, int]  # an address and a TCP port
+ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
 
-# Whose listeners are of interest; docs/security.md has more on the cluster's own ports.
+# The ports whose listeners are reported; docs/security.md has more on the cluster's own ports.
 PORTS = (
     53,  # DNS
     123,  # NTP: a time service
@@ -47,15 +47,15 @@ PORTS = (
     paths.CONSUL_HTTP_PORT,  # Consul's HTTP
     paths.CONSUL_DNS_PORT,  # Consul's DNS
 )
-SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # whom Consul saw last
+SERF_SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # the members that Consul saw last
 GOSSIP_PORTS = (paths.CONSUL_GOSSIP_PORT, 7946)  # Consul's and the Engines'
-BRIDGE_NAMES = ("docker", "br-")  # how those of Docker's bridges begin
-MAX_PEERS = 12  # machines that are asked
+BRIDGE_NAMES = ("docker", "br-")  # the prefixes of Docker's bridges
+MAX_PEERS = 12  # machines that are probed
 MAX_RULES = 200  # of a chain: some have thousands of addresses to shut out
-UPSTREAM_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"  # whom systemd-resolved asks itself
-REJECTS = 0x200  # linux/route.h, RTF_REJECT
-COMPLETE = 0x2  # linux/if_arp.h, ATF_COM: the machine has answered for its address
-IPV4 = re.compile(r"[\d.]+")  # as against a name, in the spec's `join`
+UPSTREAM_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"  # systemd-resolved's upstream servers
+RTF_REJECT = 0x200  # linux/route.h, RTF_REJECT
+ATF_COM = 0x2  # linux/if_arp.h, ATF_COM: the machine has answered for its address
+IPV4 = re.compile(r"[\d.]+")  # as opposed to a name, in the spec's `join`
 IPTABLES_TABLES = ("filter", "nat", "mangle")  # of nftables, which iptables-nft keeps there
 
 
@@ -68,24 +68,26 @@ class Card(TypedDict):
     state: str  # its operstate
 
 
-class Cards(TypedDict):
+class NetworkInterfaces(TypedDict):
     cards: dict[str, Card]
-    address: str  # by which this node is in its cluster
-    problem: str  # why it has none: the spec's `address` means several here, or nothing
+    address: str  # this node's address in the cluster
+    problem: str  # why it has none: the spec's `address` matches several here, or none
 
 
-def _cards(context: Context) -> Cards:
-    cards = {}
-    for name, card in context.probes.interfaces().items():
+def _interfaces(context: Context) -> NetworkInterfaces:
+    interfaces = {}
+    for name, interface in context.probes.interfaces().items():
         state = context.probes.read(f"/sys/class/net/{name}/operstate") or "unknown"
-        cards[name] = cast(Card, {**card, "state": state.strip()})
+        interfaces[name] = cast(Card, {**interface, "state": state.strip()})
     address, problem = _own_address(context)
-    return {"cards": cards, "address": address, "problem": problem}
+    return {"cards": interfaces, "address": address, "problem": problem}
 
 
-def addresses_of(cards: Cards | None) -> list[str]:
-    """Return the addresses of all interfaces, without the lengths of their networks."""
-    listed = [card["addresses"] for card in cards["cards"].values()] if cards else []
+def addresses_of(interfaces: NetworkInterfaces | None) -> list[str]:
+    """Return the addresses of all interfaces, without prefix lengths."""
+    listed = (
+        [interface["addresses"] for interface in interfaces["cards"].values()] if interfaces else []
+    )
     return [address.partition("/")[0] for address in itertools.chain(*listed)]
 
 
@@ -113,37 +115,37 @@ class Routes(TypedDict):
 
 
 def _routes(context: Context) -> Routes:
-    """The kernel's main table, proc_pid_net(5), and the subnets of overlay networks."""
+    """Return the kernel's main routing table (proc_pid_net(5)) and the overlays' subnets."""
     lines = context.text("/proc/net/route").splitlines()
-    routes = [_route(line) for line in lines[1:]]  # after the heading
-    return {"routes": routes, "overlays": _overlays(context)}
+    routes = [_parse_route(line) for line in lines[1:]]  # after the heading
+    return {"routes": routes, "overlays": _overlay_subnets(context)}
 
 
-def _route(line: str) -> Route:
+def _parse_route(line: str) -> Route:
     """Read a line of Iface, Destination, Gateway, Flags, RefCnt, Use, Metric, Mask and others."""
     columns = line.split()
-    card, network, _, flags = columns[:4]
+    interface, network, _, flags = columns[:4]
     metric, mask = columns[6:8]
     prefix_length = int(mask, 16).bit_count()
     return {
-        "card": card,
-        "network": f"{_dotted(network)}/{prefix_length}",
+        "card": interface,
+        "network": f"{_dotted_address(network)}/{prefix_length}",
         "metric": int(metric),
-        "is_refused": bool(int(flags, 16) & REJECTS),
+        "is_refused": bool(int(flags, 16) & RTF_REJECT),
     }
 
 
-def _dotted(word: str) -> str:
-    """Return an address that the kernel writes as a hexadecimal word in this machine's order."""
-    number = int(word, 16)
+def _dotted_address(hexadecimal: str) -> str:
+    """Convert an address from the kernel's hexadecimal, in host byte order, to dotted form."""
+    number = int(hexadecimal, 16)
     packed = struct.pack("=I", number)
     return str(ipaddress.IPv4Address(packed))
 
 
-def _overlays(context: Context) -> dict[str, str]:
+def _overlay_subnets(context: Context) -> dict[str, str]:
     """Return the names of overlay networks by subnet, as far as the Engine knows them."""
     names = {}
-    for network in networks_of(context, "overlay", timeout_s=0.3) or ():
+    for network in networks_with_driver(context, "overlay", timeout_s=0.3) or ():
         address_management = network.get("IPAM") or {}
         for pool in address_management.get("Config") or ():
             subnet = pool.get("Subnet")
@@ -161,18 +163,18 @@ class Listener(TypedDict):
     unit: str
 
 
-def _ports(context: Context) -> list[Listener]:
-    """Who listens on the ports that this node needs, with the unit that it is in."""
+def _port_listeners(context: Context) -> list[Listener]:
+    """Return the listeners on the ports that this node needs, each with its unit."""
     probes = context.probes
     listeners = []
     for listener in probes.listeners():
         if listener["port"] in PORTS:
-            unit = _unit(probes, listener["pid"])
+            unit = _unit_of_process(probes, listener["pid"])
             listeners.append(cast(Listener, {**listener, "unit": unit}))
     return listeners
 
 
-def _unit(probes: Probes, pid: int) -> str:
+def _unit_of_process(probes: Probes, pid: int) -> str:
     """Return the service that a process belongs to by its cgroup; "" if it is in none."""
     if not pid:
         return ""
@@ -190,13 +192,13 @@ class Firewall(TypedDict):
 
 
 def _firewall(context: Context) -> Firewall:
-    """What filters this machine's own traffic, by iptables and by nftables."""
+    """Return the iptables and nftables rules that filter this machine's own traffic."""
     ufw_settings = context.text("/etc/ufw/ufw.conf")
     has_legacy = "filter" in context.text("/proc/net/ip_tables_names").split()
     return {
         "iptables": _iptables_rules(context, "iptables-save"),
         "legacy": _iptables_rules(context, "iptables-legacy-save") if has_legacy else [],
-        "nft": _first_of_each(_nft_objects(context), _nft_chain),
+        "nft": _limit_per_chain(_nft_objects(context), _nft_chain),
         "has_ufw": "ENABLED=yes" in ufw_settings,
         "has_firewalld": context.has("/run/firewalld"),
     }
@@ -204,31 +206,31 @@ def _firewall(context: Context) -> Firewall:
 
 def _iptables_rules(context: Context, program: str) -> list[str]:
     """Return the chains and rules for the machine's own traffic, as iptables-save prints them."""
-    lines = _output_of(context.probes, f"{program} -t filter").splitlines()
-    return _first_of_each(filter(_is_for_machine, lines), _iptables_chain)
+    lines = _output_if_installed(context.probes, f"{program} -t filter").splitlines()
+    return _limit_per_chain(filter(_filters_host_traffic, lines), _iptables_chain)
 
 
 def _nft_objects(context: Context) -> list[JsonObject]:
     """Return the chains and rules that iptables-save does not print, as nft lists them."""
     if not context.probes.glob("/usr/sbin/nft"):
         return []
-    ruleset = _output_of(context.probes, "nft -j list ruleset")
+    ruleset = _output_if_installed(context.probes, "nft -j list ruleset")
     nft_objects = as_object(ruleset).get("nftables", [])
     return [nft_object for nft_object in nft_objects if _is_only_in_nft(nft_object)]
 
 
-def _output_of(probes: Probes, command: str) -> str:
+def _output_if_installed(probes: Probes, command: str) -> str:
     """Return what a program prints; "" if it is not installed."""
-    words = command.split()
+    arguments = command.split()
     try:
-        return probes.run(*words)
+        return probes.run(*arguments)
     except HostError as error:
         if "No such file" in error.cause:
             return ""
         raise
 
 
-def _first_of_each(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
+def _limit_per_chain(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
     """Return the first MAX_RULES of each chain."""
     chains: dict[str, list[T]] = {}
     for rule in rules:
@@ -239,8 +241,8 @@ def _first_of_each(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
     return list(itertools.chain.from_iterable(chains.values()))
 
 
-def _is_for_machine(line: str) -> bool:
-    """Whether it is a chain or rule, and none that only containers' traffic goes through."""
+def _filters_host_traffic(line: str) -> bool:
+    """Whether a line is a chain or a rule, and not one that only containers' traffic passes."""
     if line.startswith(("-A FORWARD", "-A DOCKER")):
         return False
     return line.startswith((":", "-"))
@@ -255,26 +257,26 @@ def _iptables_chain(line: str) -> str:
 def nft_row(nft_object: JsonObject) -> JsonObject:
     """Return the chain or the rule in an object of libnftables-json(5); {} if it has neither."""
     for kind in ("chain", "rule"):
-        row: JsonObject = nft_object.get(kind) or {}
-        if row:
-            return row
+        chain_or_rule: JsonObject = nft_object.get(kind) or {}
+        if chain_or_rule:
+            return chain_or_rule
     return {}
 
 
 def _is_only_in_nft(nft_object: JsonObject) -> bool:
     """Whether it is an IPv4 chain or rule, and in none of iptables' own tables."""
-    row = nft_row(nft_object)
-    family = row.get("family")
+    chain_or_rule = nft_row(nft_object)
+    family = chain_or_rule.get("family")
     if family == "ip":
-        return row.get("table") not in IPTABLES_TABLES
-    return family == "inet" and row.get("table") not in paths.PORTS_TABLES
+        return chain_or_rule.get("table") not in IPTABLES_TABLES
+    return family == "inet" and chain_or_rule.get("table") not in paths.PORTS_TABLES
 
 
 def _nft_chain(nft_object: JsonObject) -> str:
-    """Return what rules of the same chain have in common."""
-    row = nft_row(nft_object)
+    """Return a key that is the same for all rules of one chain."""
+    chain_or_rule = nft_row(nft_object)
     common_keys = ("family", "table", "chain", "name")
-    values = [row.get(key) for key in common_keys]
+    values = [chain_or_rule.get(key) for key in common_keys]
     return str(values)
 
 
@@ -282,20 +284,20 @@ class Peers(TypedDict):
     """What the other machines of the cluster answer: servers that the spec names, and members."""
 
     servers: list[str]
-    asked: dict[str, Answers]  # on Consul's and Swarm's ports, by address
+    asked: dict[str, ResultsByPort]  # on Consul's and Swarm's ports, by address
     engines: dict[str, str]  # on the port of the Engines' gossip
-    failed: list[str]  # members that Consul calls so; they are not asked
+    failed: list[str]  # members that Consul reports as failed; they are not probed
     joins_by_name: bool
     neighbours: dict[str, bool]
 
 
-def _peers(context: Context) -> Peers:
+def _probe_peers(context: Context) -> Peers:
     own_address, _ = _own_address(context)
     join = context.spec.join if context.spec else ()
     other_servers = [server for server in join if server != own_address]
     servers = [server for server in other_servers if IPV4.fullmatch(server)]
     machines = [*servers]
-    alive_members, failed_members = _members(context)
+    alive_members, failed_members = _member_addresses(context)
     for member in alive_members:
         if member not in (own_address, *servers):
             machines.append(member)
@@ -303,48 +305,48 @@ def _peers(context: Context) -> Peers:
     server_ports = [paths.CONSUL_RPC_PORT]
     if context.mode == "native":
         server_ports.append(2377)
-    asked_machines = machines[:MAX_PEERS]
-    places = [
-        *itertools.product(asked_machines, GOSSIP_PORTS),
+    probed_machines = machines[:MAX_PEERS]
+    endpoints = [
+        *itertools.product(probed_machines, GOSSIP_PORTS),
         *itertools.product(servers, server_ports),
     ]
-    asked = _connected(context.probes, places)
+    results = _connect_to_all(context.probes, endpoints)
 
     engines = {}
-    for address, answer_by_port in asked.items():
+    for address, answer_by_port in results.items():
         engines[address] = answer_by_port.pop("7946", "")
     return {
         "servers": servers,
         "engines": engines,
-        "asked": asked,
-        "failed": [member for member in failed_members if member not in (own_address, *asked)],
+        "asked": results,
+        "failed": [member for member in failed_members if member not in (own_address, *results)],
         "joins_by_name": len(servers) < len(other_servers),
         "neighbours": _neighbours(context),
     }
 
 
-def _connected(probes: Probes, places: Sequence[Place]) -> dict[str, Answers]:
-    """Try a connection to each place; return the answers by address."""
+def _connect_to_all(probes: Probes, endpoints: Sequence[TcpEndpoint]) -> dict[str, ResultsByPort]:
+    """Connect to each endpoint; return the results by address and port."""
 
-    def connect(place: Place) -> str:
-        return twice(probes.connect, *place)
+    def connect(endpoint: TcpEndpoint) -> str:
+        return retry_on_timeout(probes.connect, *endpoint)
 
-    asked: dict[str, Answers] = {}
-    for (address, port), answer in _side_by_side(connect, places).items():
-        answer_by_port = asked.setdefault(address, {})
+    results: dict[str, ResultsByPort] = {}
+    for (address, port), answer in _probe_concurrently(connect, endpoints).items():
+        answer_by_port = results.setdefault(address, {})
         answer_by_port[str(port)] = answer
-    return asked
+    return results
 
 
-def _members(context: Context) -> tuple[list[str], list[str]]:
-    """Return the addresses of the members that are alive, and of those that went without leaving.
+def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
+    """Return the addresses of Consul's members that are alive, and of those that have failed.
 
-    Consul tells them. While it is down, its file does, which can be minutes old: what Consul has
-    appended last waits there for the next line.
+    While Consul is down they come from its serf snapshot, which can be minutes old: the line that
+    Consul appended last is buffered until the next one.
     """
     members, _ = Asker(context.probes).ask("agent/members", "recovery")
     if members is None:
-        return _last_members(context), []
+        return _members_in_serf_snapshot(context), []
     by_status: dict[str, list[str]] = {"alive": [], "failed": []}
     for entry in members:
         addresses = by_status.setdefault(consul_api.member_status(entry), [])
@@ -352,13 +354,13 @@ def _members(context: Context) -> tuple[list[str], list[str]]:
     return by_status["alive"], by_status["failed"]
 
 
-def _last_members(context: Context) -> list[str]:
+def _members_in_serf_snapshot(context: Context) -> list[str]:
     """Return those that were alive, by serf's lines `alive: NAME IP:PORT`, `not-alive: NAME`."""
     addresses: dict[str, str] = {}
-    for line in context.text(SNAPSHOT).splitlines():
+    for line in context.text(SERF_SNAPSHOT).splitlines():
         event, _, member = line.partition(": ")
-        name, _, place = member.partition(" ")
-        address, _, _port = place.rpartition(":")
+        name, _, endpoint = member.partition(" ")
+        address, _, _port = endpoint.rpartition(":")
         if event == "alive":
             addresses[name] = address
         elif event == "not-alive":
@@ -367,38 +369,38 @@ def _last_members(context: Context) -> list[str]:
     return list(different_addresses)
 
 
-def _side_by_side(ask: Callable[[T], str], questions: Sequence[T]) -> dict[T, str]:
-    """Return the answer to each question; they are asked all at once."""
-    if not questions:
+def _probe_concurrently(probe: Callable[[T], str], targets: Sequence[T]) -> dict[T, str]:
+    """Call a probe for each target concurrently, and wait for all results."""
+    if not targets:
         return {}
-    with ThreadPoolExecutor(len(questions)) as pool:
-        answers = pool.map(ask, questions)
-        return dict(zip(questions, answers, strict=True))
+    with ThreadPoolExecutor(len(targets)) as pool:
+        results = pool.map(probe, targets)
+        return dict(zip(targets, results, strict=True))
 
 
 def _neighbours(context: Context) -> dict[str, bool]:
-    """Whether each machine on the wire answers for its address, proc_pid_net(5)."""
+    """Return whether each address in the ARP table has been resolved, proc_pid_net(5)."""
     neighbours = {}
     lines = context.text("/proc/net/arp").splitlines()
     for line in lines[1:]:  # after the heading
         address, _, flags, *_ = line.split()
-        is_complete = int(flags, 16) & COMPLETE
+        is_complete = int(flags, 16) & ATF_COM
         neighbours[address] = bool(is_complete)
     return neighbours
 
 
 class Resolver(TypedDict):
-    """Whom this machine asks for names, and whether they answer."""
+    """The name servers that this machine uses, and whether they answer."""
 
     has_file: bool  # resolv.conf
     is_dangling: bool
-    servers: list[str]  # that it names
+    servers: list[str]  # those in resolv.conf
     is_resolved: bool  # programs ask systemd-resolved
     # The owner's servers, also those behind systemd-resolved: `answers`, or what came instead.
     answers: dict[str, str]
 
 
-def _dns(context: Context) -> Resolver:
+def _resolver_facts(context: Context) -> Resolver:
     probes = context.probes
     resolv_conf = probes.read(str(dns.RESOLV_CONF))
     servers = servers_in(resolv_conf)
@@ -415,14 +417,16 @@ def _dns(context: Context) -> Resolver:
         "is_dangling": resolv_conf is None and bool(probes.glob(str(dns.RESOLV_CONF))),
         "servers": list(servers),
         "is_resolved": is_resolved,
-        "answers": _side_by_side(partial(_dns_answer, probes), _askable(upstreams)),
+        "answers": _probe_concurrently(
+            partial(_probe_dns_server, probes), _servers_to_query(upstreams)
+        ),
     }
 
 
-def _askable(servers: Iterable[str]) -> list[str]:
-    """Return the servers of the owner's that are asked, as many as the machine's programs ask.
+def _servers_to_query(servers: Iterable[str]) -> list[str]:
+    """Return the owner's name servers to query, at most as many as the resolver uses.
 
-    One with a zone (`fe80::1%eth0`) can only be asked through its interface.
+    One with a zone (`fe80::1%eth0`) is left out: it can only be reached through its interface.
     """
     not_owners = (dns.ADDRESS, *STUB_SERVERS)
     owners_servers = [server for server in servers if server not in not_owners]
@@ -430,18 +434,18 @@ def _askable(servers: Iterable[str]) -> list[str]:
     return without_zone[:MAX_SERVERS]
 
 
-def _dns_answer(probes: Probes, server: str) -> str:
-    """Ask a server for the root's: `answers`, whatever it says, or why it did not."""
-    answer = twice(probes.ask_dns, server, 53, ".", "NS")
+def _probe_dns_server(probes: Probes, server: str) -> str:
+    """Query the root's NS records; return `answers` for any response, else why there was none."""
+    answer = retry_on_timeout(probes.ask_dns, server, 53, ".", "NS")
     if answer in ("timeout", "refused", "unreachable") or answer.startswith("[Errno"):
         return answer
     return "answers"
 
 
-CARDS = Source("net.cards", _cards)
+CARDS = Source("net.cards", _interfaces)
 ROUTES = Source("net.routes", _routes)
-LISTENERS = Source("net.ports", _ports)
+LISTENERS = Source("net.ports", _port_listeners)
 FIREWALL = Source("net.firewall", _firewall)
-PEERS = Source("net.peers", _peers)
-RESOLVER = Source("net.dns", _dns)
+PEERS = Source("net.peers", _probe_peers)
+RESOLVER = Source("net.dns", _resolver_facts)
 SOURCES = (CARDS, ROUTES, LISTENERS, FIREWALL, PEERS, RESOLVER)

@@ -1,11 +1,11 @@
-"""Whether containers reach those on other nodes: pings through the overlay networks there are.
+"""Finds out whether containers reach those on other nodes, by pings over the overlay networks.
 
-The Engine keeps a network namespace for each overlay network, with the tables of who is where. From
-these the source learns an address on each other node, and pings it from a namespace of this node
-that is in the same network. Nothing is made for it, neither a container nor a network.
+The Engine keeps a network namespace for each overlay network, whose FDB and neighbour tables say
+which address is on which node. The source takes an address on each other node from these, and pings
+it from a local namespace in the same network. It creates no container and no network.
 
-Only traffic shows a firewall that drops VXLAN (UDP 4789), or a network that carries smaller packets
-than VXLAN sends: all nodes stay ready.
+Only real traffic reveals a firewall that drops VXLAN (UDP 4789), or a network whose MTU is too
+small for VXLAN's packets: in both cases all nodes stay ready.
 """
 
 from __future__ import annotations
@@ -14,160 +14,170 @@ from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import NamedTuple
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import DEEP_TIMEOUT_S, Context, Source, at_once
+from nodeagent.diagnose.facts import DEEP_TIMEOUT_S, Context, Source, map_concurrently
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 
-SPACES = "/run/docker/netns"  # the Engine's network namespaces, an overlay network's with a hyphen
-MAX_WAYS = 30  # that are tried: each is one node in one network
-MAX_DEEP_WAYS = 200
-MAX_ENDS = 3  # that are tried on each of them
-SMALL = 500  # bytes: what every network carries
-SIZES = (1410, 1400, 1350, 1230)  # what VXLAN leaves of the MTUs that clouds and tunnels have
-HEADERS = 28  # bytes of IP's and ICMP's
+NAMESPACES = "/run/docker/netns"  # the Engine's; an overlay network's has a hyphen in its name
+MAX_TARGETS = 30  # that are probed: each is one node in one network
+MAX_DEEP_TARGETS = 200
+MAX_ENDPOINTS = 3  # that are tried for each target
+MIN_PACKET_BYTES = 500  # a size that every network carries
+PACKET_SIZES = (1410, 1400, 1350, 1230)  # common MTUs of clouds and tunnels, less VXLAN's overhead
+HEADER_BYTES = 28  # of IP and ICMP
 
 
-class Way(NamedTuple):
-    """How this node gets into an overlay network."""
+class LocalAttachment(NamedTuple):
+    """A local interface in an overlay network, from which pings are sent."""
 
-    space: str  # a namespace of this node that is in the network
+    namespace: str  # a namespace of this node that is in the network
     mtu: int  # of the interface there
 
 
-class End(NamedTuple):
-    """A container's address on another node, and how to get there."""
+class RemoteEndpoint(NamedTuple):
+    """A container's address on another node, and the local interface to ping it from."""
 
     node: str
     address: str
-    way: Way
+    attachment: LocalAttachment
 
 
-def _overlay(context: Context) -> JsonObject:
-    """Of each node in each network an address, the MTU, and the biggest packet that comes back.
+def _probe_overlays(context: Context) -> JsonObject:
+    """Return, for each node in each network, an address, the MTU and the largest packet answered.
 
-    That is 0 where none does.
+    That size is 0 if no ping is answered.
     """
     probes = context.probes
-    ends = _ends(context) if probes.stat(SPACES) else {}  # which only root may ask
-    asked = sorted(ends)[: MAX_DEEP_WAYS if context.is_deep else MAX_WAYS]
+    endpoints = (
+        _remote_endpoints(context) if probes.stat(NAMESPACES) else {}
+    )  # `stat` raises unless run as root
+    targets = sorted(endpoints)[: MAX_DEEP_TARGETS if context.is_deep else MAX_TARGETS]
     errors: list[HostError] = []
 
-    def reached(name: str) -> JsonObject:
+    def probe_target(name: str) -> JsonObject:
         try:
-            return _reached(probes, ends[name][:MAX_ENDS])
+            return _probe_node(probes, endpoints[name][:MAX_ENDPOINTS])
         except HostError as error:
             errors.append(error)
             return {}
 
-    results = at_once(reached, asked, DEEP_TIMEOUT_S)
+    results = map_concurrently(probe_target, targets, DEEP_TIMEOUT_S)
     if errors and context.is_deep:
         raise errors[0]
     if errors:
-        return {}  # there is no ping, for one
+        return {}  # ping is not installed, for example
     return {
-        "nodes": [results[name] for name in asked if results.get(name)],
-        "left_out": len(ends) - len(asked),
+        "nodes": [results[name] for name in targets if results.get(name)],
+        "left_out": len(endpoints) - len(targets),
     }
 
 
-def _ends(context: Context) -> dict[str, list[End]]:
-    """Return what is on each other node in each network, by the tables that the Engine keeps."""
+def _remote_endpoints(context: Context) -> dict[str, list[RemoteEndpoint]]:
+    """Return the endpoints on other nodes by `NODE NETWORK`, from the Engine's tables."""
     probes = context.probes
-    spaces = probes.glob(f"{SPACES}/*")
-    overlays = [space for space in spaces if "-" in space]
-    entrances = [space for space in spaces if "-" not in space]
+    namespaces = probes.glob(f"{NAMESPACES}/*")
+    overlays = [namespace for namespace in namespaces if "-" in namespace]
+    sandboxes = [namespace for namespace in namespaces if "-" not in namespace]
     if not context.is_deep and context.mode != "classic":
-        entrances = [space for space in entrances if "_" in space]  # ingress_sbox, lb_…
-    ways = _ways(probes, entrances) if overlays else {}
-    ends: dict[str, list[End]] = {}
+        sandboxes = [namespace for namespace in sandboxes if "_" in namespace]  # ingress_sbox, lb_…
+    attachments = _local_attachments(probes, sandboxes) if overlays else {}
+    endpoints: dict[str, list[RemoteEndpoint]] = {}
     for overlay in overlays:
         nodes = _nodes_by_mac(probes, overlay)
-        for neighbour in _inside(probes, overlay, "ip -j neighbour") if nodes else ():
+        for neighbour in _query_namespace(probes, overlay, "ip -j neighbour") if nodes else ():
             node = nodes.get(neighbour.get("lladdr", ""))
-            for network, way in ways.items():
+            for network, attachment in attachments.items():
                 if node and ip_address(neighbour["dst"]) in network:
-                    end = End(node, neighbour["dst"], way)
-                    ends.setdefault(f"{node} {network}", []).append(end)
-    return ends
+                    endpoint = RemoteEndpoint(node, neighbour["dst"], attachment)
+                    endpoints.setdefault(f"{node} {network}", []).append(endpoint)
+    return endpoints
 
 
 def _nodes_by_mac(probes: Probes, overlay: str) -> dict[str, str]:
     """Return the other nodes of an overlay network by the MAC addresses of their containers."""
     nodes = {}
-    for entry in _inside(probes, overlay, "bridge -j fdb"):
+    for entry in _query_namespace(probes, overlay, "bridge -j fdb"):
         if "dst" in entry:
             nodes[entry["mac"]] = entry["dst"]
     return nodes
 
 
-def _ways(probes: Probes, spaces: list[str]) -> dict[IPv4Network, Way]:
-    """Return a way into each network.
+def _local_attachments(probes: Probes, namespaces: list[str]) -> dict[IPv4Network, LocalAttachment]:
+    """Return a local interface in each network.
 
-    The last one is taken: ingress_sbox or lb_…, the Engine's own, which has no firewall.
+    The last namespace wins: ingress_sbox or lb_…, which are the Engine's own and have no firewall.
     """
-    ways = {}
-    for space in spaces:
-        if space.endswith("/default"):  # the machine's own
+    attachments = {}
+    for namespace in namespaces:
+        if namespace.endswith("/default"):  # the machine's own
             continue
-        for card in _inside(probes, space, "ip -j -4 address"):
-            way = Way(space, card["mtu"])
-            for address in card["addr_info"]:
+        for link in _query_namespace(probes, namespace, "ip -j -4 address"):
+            attachment = LocalAttachment(namespace, link["mtu"])
+            for address in link["addr_info"]:
                 interface = IPv4Interface(f"{address['local']}/{address['prefixlen']}")
-                ways[interface.network] = way
-    return ways
+                attachments[interface.network] = attachment
+    return attachments
 
 
-def _inside(probes: Probes, space: str, command: str) -> list[JsonObject]:
-    """Return what iproute2 says in a namespace.
+def _query_namespace(probes: Probes, namespace: str, command: str) -> list[JsonObject]:
+    """Run an iproute2 command in a namespace, and return its JSON output.
 
-    That is nothing where the namespace is gone, whose file stays a while.
+    Returns [] if the namespace is gone; its file stays for a while.
     """
     try:
-        printed = probes.run("nsenter", f"--net={space}", *command.split())
+        output = probes.run("nsenter", f"--net={namespace}", *command.split())
     except HostError:
         return []
-    return list(json_text.parse(printed or "[]"))
+    return list(json_text.parse(output or "[]"))
 
 
-def _reached(probes: Probes, ends: list[End]) -> JsonObject:
-    """Return how far packets to a node get; {} if the node itself is off.
+def _probe_node(probes: Probes, endpoints: list[RemoteEndpoint]) -> JsonObject:
+    """Ping a node's endpoints, and return the result; {} if the node itself is down.
 
-    Several ends are tried: one container may be gone, or answer no ping.
+    Several endpoints are tried, because a container may be gone, or may not answer pings.
     """
-    if _comes_back(probes, ends[0], ends[0].way.mtu):
-        return _result(ends[0], ends[0].way.mtu)
-    if probes.connect(ends[0].node, paths.ENGINE_GOSSIP_PORT, 1.0) != "connected":
+    if _is_ping_answered(probes, endpoints[0], endpoints[0].attachment.mtu):
+        return _ping_result(endpoints[0], endpoints[0].attachment.mtu)
+    if probes.connect(endpoints[0].node, paths.ENGINE_GOSSIP_PORT, 1.0) != "connected":
         return {}
-    for end in ends:
-        if _comes_back(probes, end, SMALL):
-            return _result(end, _biggest(probes, end))
-    return _result(ends[0], 0)
+    for endpoint in endpoints:
+        if _is_ping_answered(probes, endpoint, MIN_PACKET_BYTES):
+            return _ping_result(endpoint, _largest_answered_size(probes, endpoint))
+    return _ping_result(endpoints[0], 0)
 
 
-def _biggest(probes: Probes, end: End) -> int:
-    """Return the size of the biggest packet that comes back from an end that answers."""
-    for size in (end.way.mtu, *(size for size in SIZES if size < end.way.mtu)):
-        if _comes_back(probes, end, size):
+def _largest_answered_size(probes: Probes, endpoint: RemoteEndpoint) -> int:
+    """Return the size of the largest ping that a reachable endpoint answers."""
+    for size in (
+        endpoint.attachment.mtu,
+        *(size for size in PACKET_SIZES if size < endpoint.attachment.mtu),
+    ):
+        if _is_ping_answered(probes, endpoint, size):
             return size
-    return SMALL
+    return MIN_PACKET_BYTES
 
 
-def _result(end: End, size: int) -> JsonObject:
-    return {"node": end.node, "address": end.address, "mtu": end.way.mtu, "most": size}
+def _ping_result(endpoint: RemoteEndpoint, size: int) -> JsonObject:
+    return {
+        "node": endpoint.node,
+        "address": endpoint.address,
+        "mtu": endpoint.attachment.mtu,
+        "most": size,
+    }
 
 
-def _comes_back(probes: Probes, end: End, size: int) -> bool:
-    """Whether a packet of `size` bytes does; a lost one is sent again.
+def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bool:
+    """Whether a ping of `size` bytes is answered; a lost one is sent again.
 
-    Where the kernel has been told of a narrow way, it sends pieces, as it would for any program.
+    If the kernel knows of a smaller path MTU, it fragments the packet, as it would for any program.
     """
-    data_bytes = size - HEADERS
-    ping = f"ping -nq -c 1 -i 0.3 -w 1 -M want -s {data_bytes} {end.address} || [ $? = 1 ]"
-    inside = f"--net={end.way.space}"
-    report = probes.run("nsenter", inside, "sh", "-c", ping, timeout_s=4)
+    data_bytes = size - HEADER_BYTES
+    ping = f"ping -nq -c 1 -i 0.3 -w 1 -M want -s {data_bytes} {endpoint.address} || [ $? = 1 ]"
+    net_option = f"--net={endpoint.attachment.namespace}"
+    report = probes.run("nsenter", net_option, "sh", "-c", ping, timeout_s=4)
     return ", 0 received" not in report
 
 
-SOURCES = (Source("swarm.overlay", _overlay, is_slow=True),)
+SOURCES = (Source("swarm.overlay", _probe_overlays, is_slow=True),)

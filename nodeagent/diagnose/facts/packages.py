@@ -1,4 +1,4 @@
-"""Facts about the packages that a node's programs are from, on machines that have dpkg."""
+"""Facts about the packages that provide a node's programs, on machines that have dpkg."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from nodeagent.diagnose.facts import Context, Source
 DPKG = "/usr/bin/dpkg"
 # Debian's, Ubuntu's and Docker's packages of what a node runs. Those that are not installed have no
 # list of files, and are left out.
-NEEDED = (
+NEEDED_PACKAGES = (
     "containerd",
     "containerd.io",
     "docker-ce",
@@ -19,29 +19,38 @@ NEEDED = (
     "runc",
     "systemd-resolved",
 )
-PROGRAMS = ("/bin/", "/sbin/", "/usr/bin/", "/usr/sbin/", "/usr/lib/systemd/", "/lib/systemd/")
-# This link is update-alternatives', and in no list.
-LINKS = {"iptables": "/usr/sbin/iptables"}
+PROGRAM_DIRECTORIES = (
+    "/bin/",
+    "/sbin/",
+    "/usr/bin/",
+    "/usr/sbin/",
+    "/usr/lib/systemd/",
+    "/lib/systemd/",
+)
+# update-alternatives creates this link, so it is in no package's list of files.
+ALTERNATIVES_LINKS = {"iptables": "/usr/sbin/iptables"}
 
 
 class Packages(TypedDict):
     missing: dict[str, list[str]]  # programs and units, by the package that has them
-    unfinished: list[str]  # packages whose installation was interrupted, whatever they are
+    unfinished: list[str]  # packages whose installation was interrupted, needed or not
 
 
 NOTHING = Packages(missing={}, unfinished=[])
 
 
-def _packages(context: Context) -> Packages:
+def _check_packages(context: Context) -> Packages:
     if not context.has(DPKG):
         return NOTHING
     missing: dict[str, list[str]] = {}
-    for package in NEEDED:
+    for package in NEEDED_PACKAGES:
         files = context.text(f"/var/lib/dpkg/info/{package}.list").split("\n")
         if files == [""]:
             continue
-        files.append(LINKS.get(package, ""))
-        gone = [path for path in files if path.startswith(PROGRAMS) and not context.has(path)]
+        files.append(ALTERNATIVES_LINKS.get(package, ""))
+        gone = [
+            path for path in files if path.startswith(PROGRAM_DIRECTORIES) and not context.has(path)
+        ]
         if gone:
             missing[package] = gone
     audit = context.probes.run(DPKG, "--audit")
@@ -52,5 +61,5 @@ def _packages(context: Context) -> Packages:
     return {"missing": missing, "unfinished": unfinished}
 
 
-PACKAGES = Source("packages", _packages)
+PACKAGES = Source("packages", _check_packages)
 SOURCES = (PACKAGES,)

@@ -1,8 +1,8 @@
-"""Facts that nearly every check needs: who asks, what the node is to be, how far it has come.
+"""Facts that nearly every check needs: the user, the node's spec, and its start-up progress.
 
-The source `progress` decides whether a node is still coming up. While it is, a check that `settles`
-is reported as converging and not as failed (diagnose/root_cause.py). If it says so for too long, a
-broken node looks well; if it stops too early, a node that boots slowly looks broken.
+The source `progress` decides whether a node is still coming up. While it is, a check that needs
+time to converge is reported as converging, not as failed (diagnose/root_cause.py). If that lasts
+too long, a broken node looks healthy; if it ends too early, a node that boots slowly looks broken.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, TypedDict, cast
 
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.diagnose.facts import Context, Properties, Source, as_object, since_boot_s
+from nodeagent.diagnose.facts import Context, Source, UnitProperties, as_object, since_boot_s
 from nodeagent.errors import HostError, SpecError
 
 # Units that a node needs, and that take a while to start.
@@ -21,11 +21,11 @@ SLOW_UNITS = (
     paths.CONSUL_UNIT,
     paths.AGENT_UNIT,
 )
-BOOT_GRACE_S = 120.0  # for as long a node may be on its way after boot without anything to blame
-STUCK_S = 120.0  # for as long a step may say the same thing
-MOVING_S = 60.0  # for as long a unit may start or end
-SETTLING_S = 20.0  # once it is ready: Consul looks at its services every 10 s
-CLOUD_INIT_S = 600.0  # to install what user-data asks for, from slow mirrors
+BOOT_GRACE_S = 120.0  # how long a node may take to come up after boot before it is a fault
+STUCK_S = 120.0  # how long a step may report the same thing
+UNIT_TRANSITION_S = 60.0  # how long a unit may take to start or stop
+READY_GRACE_S = 20.0  # once the node is ready: Consul checks its services every 10 s
+CLOUD_INIT_GRACE_S = 600.0  # to install what user-data asks for, from slow mirrors
 
 
 class SpecFacts(TypedDict, total=False):
@@ -48,16 +48,16 @@ class AgentStatus(TypedDict, total=False):
 
     state: str
     sentence: str
-    step: str  # the one that the sentence is about; "" on a ready node
+    step: str  # the one that the message is about; "" on a ready node
     code: ReasonCode  # that step's
     paused: str  # since when, by whom and why
     began: float  # in s since 1970, as `updated` is
     updated: float
     ready_s: float | None  # how long it took; None: it has not been ready yet
-    steps: dict[str, Any]  # each like a StepRow of facts/steps.py
+    steps: dict[str, Any]  # each like a StepFacts of facts/steps.py
 
 
-class Clock(TypedDict):
+class ClockFacts(TypedDict):
     """The machine's times: see Probes.clock."""
 
     now: float
@@ -65,12 +65,12 @@ class Clock(TypedDict):
     uptime_s: float
 
 
-class Progress(TypedDict):
-    is_coming_up: bool  # what settles by itself is nobody's fault meanwhile
+class StartupProgress(TypedDict):
+    is_coming_up: bool  # meanwhile, what converges by itself is not a fault
     waits_for: str  # "" for nothing
 
 
-def _spec(context: Context) -> SpecFacts:
+def _spec_facts(context: Context) -> SpecFacts:
     if not context.has(paths.SPEC):
         return {"problem": f"{paths.SPEC} is not there"}
     try:
@@ -93,30 +93,30 @@ def _spec(context: Context) -> SpecFacts:
     }
 
 
-def _status(context: Context) -> AgentStatus:
+def _agent_status(context: Context) -> AgentStatus:
     """Return the agent's last status since boot; {} if it has written none."""
     return cast("AgentStatus", as_object(context.text(paths.STATUS)))
 
 
-def _backups(context: Context) -> str:
+def _backup_summary(context: Context) -> str:
     """Return what the agent has last heard of the cluster's backups, for `Summary.parse`."""
     return context.text(paths.BACKUP_SUMMARY)
 
 
-def _clock(context: Context) -> Clock:
-    return cast("Clock", context.probes.clock())
+def _clock_facts(context: Context) -> ClockFacts:
+    return cast("ClockFacts", context.probes.clock())
 
 
-def _progress(context: Context) -> Progress:
+def _startup_progress(context: Context) -> StartupProgress:
     """Return whether the node is coming up, and what it waits for.
 
-    It can also wait without coming up: an agent that has been at it for long, on a node that was
-    ready before. Then the verdict names what it waits for, but blames what is wrong.
+    A node can also wait without coming up, if it was ready before and its agent has run for long.
+    Then the verdict names what it waits for, but still reports the faults.
     """
-    status = _status(context)
-    clock = _clock(context)
-    is_held = status.get("state") in ("blocked", "paused")
-    if is_held or context.has(paths.PAUSED):
+    status = _agent_status(context)
+    clock = _clock_facts(context)
+    is_blocked_or_paused = status.get("state") in ("blocked", "paused")
+    if is_blocked_or_paused or context.has(paths.PAUSED):
         return {"is_coming_up": False, "waits_for": ""}
     try:
         agent = context.unit(paths.AGENT_UNIT)
@@ -124,16 +124,16 @@ def _progress(context: Context) -> Progress:
         if clock["up_s"] >= BOOT_GRACE_S:
             raise
         return {"is_coming_up": True, "waits_for": "systemd, which does not answer yet"}
-    moving_unit = _moving_unit(context, clock["uptime_s"])
-    if moving_unit:
-        return {"is_coming_up": True, "waits_for": moving_unit}
+    changing_unit = _unit_in_transition(context, clock["uptime_s"])
+    if changing_unit:
+        return {"is_coming_up": True, "waits_for": changing_unit}
     if agent.get("ActiveState") != "active":
-        waits_for = _agent_start(context, agent, clock["up_s"])
+        waits_for = _what_starts_agent(context, agent, clock["up_s"])
         return {"is_coming_up": bool(waits_for), "waits_for": waits_for}
     return _agent_progress(status, clock)
 
 
-def _agent_progress(status: AgentStatus, clock: Clock) -> Progress:
+def _agent_progress(status: AgentStatus, clock: ClockFacts) -> StartupProgress:
     """Judge an agent that runs, by the status that it wrote last."""
     began_at = float(status.get("began") or 0)
     agent_age_s = clock["now"] - began_at
@@ -141,22 +141,22 @@ def _agent_progress(status: AgentStatus, clock: Clock) -> Progress:
     status_age_s = clock["now"] - updated_at
     ready_s = status.get("ready_s")
     if status.get("state") == "ready":
-        is_settling = agent_age_s - float(ready_s or 0) < SETTLING_S
-        return {"is_coming_up": is_settling, "waits_for": ""}
+        is_just_ready = agent_age_s - float(ready_s or 0) < READY_GRACE_S
+        return {"is_coming_up": is_just_ready, "waits_for": ""}
 
     is_young = clock["up_s"] < BOOT_GRACE_S or agent_age_s < BOOT_GRACE_S
     is_fresh = status_age_s < STUCK_S
     if ready_s is None:
-        # What it says may change all the time while it never gets there.
+        # Its status may keep changing although the node never becomes ready.
         is_fresh = is_fresh and agent_age_s < STUCK_S
     waits_for = ""
     if is_young or is_fresh:
-        waits_for = _awaited(status)
+        waits_for = _what_agent_waits_for(status)
     return {"is_coming_up": is_young, "waits_for": waits_for}
 
 
-def _awaited(status: AgentStatus) -> str:
-    """Return what the agent waits for, to stand behind "waits for"."""
+def _what_agent_waits_for(status: AgentStatus) -> str:
+    """Return what the agent waits for, as text to follow "waits for"."""
     if status.get("state", "starting") == "starting":
         return "the agent's first round"
     name = status.get("step", "")
@@ -166,10 +166,10 @@ def _awaited(status: AgentStatus) -> str:
     return f"the agent, which is {status.get('sentence', '')}"
 
 
-def _moving_unit(context: Context, uptime_s: float) -> str:
-    """Return a unit that was asked to start or to end a moment ago, and its state; "" for none.
+def _unit_in_transition(context: Context, uptime_s: float) -> str:
+    """Return a unit that began to start or stop a moment ago, with its state; "" if there is none.
 
-    One that fails and is started again and again is not on its way.
+    A unit that keeps failing and restarting does not count.
     """
     for name in SLOW_UNITS:
         unit = context.unit(name)
@@ -180,13 +180,13 @@ def _moving_unit(context: Context, uptime_s: float) -> str:
         was_restarted = unit.get("NRestarts") not in ("", "0", None)
         if has_failed or was_restarted:
             continue
-        moving_s = uptime_s - since_boot_s(unit, "StateChange")
-        if moving_s < MOVING_S:
+        changing_s = uptime_s - since_boot_s(unit, "StateChange")
+        if changing_s < UNIT_TRANSITION_S:
             return f"{name}, which is {state}"
     return ""
 
 
-def _agent_start(context: Context, agent: Properties, up_s: float) -> str:
+def _what_starts_agent(context: Context, agent: UnitProperties, up_s: float) -> str:
     """Return what is to start the agent in this boot; "" if it should run already.
 
     On a new machine that is cloud-init, which installs it first.
@@ -199,7 +199,7 @@ def _agent_start(context: Context, agent: Properties, up_s: float) -> str:
 
     if state == "failed" or agent.get("LoadState") == "masked":
         return ""
-    if up_s >= CLOUD_INIT_S or context.has(paths.CLOUD_INIT_RESULT):
+    if up_s >= CLOUD_INIT_GRACE_S or context.has(paths.CLOUD_INIT_RESULT):
         return ""
     if context.has(paths.CLOUD_INIT_ENABLED):
         return "cloud-init, which is at work"
@@ -208,11 +208,11 @@ def _agent_start(context: Context, agent: Properties, up_s: float) -> str:
 
 RUN = Source("run", lambda context: {"is_root": context.probes.is_root()})
 HOST_NAME = Source("host.name", lambda context: context.probes.hostname())
-CLOCK = Source("clock", _clock)
+CLOCK = Source("clock", _clock_facts)
 UNITS = Source("units", lambda context: context.units)
-SPEC = Source("spec", _spec)
+SPEC = Source("spec", _spec_facts)
 MODE = Source("mode", lambda context: context.mode)
-STATUS = Source("status", _status)
-BACKUPS = Source("backups", _backups)
-PROGRESS = Source("progress", _progress)
+STATUS = Source("status", _agent_status)
+BACKUPS = Source("backups", _backup_summary)
+PROGRESS = Source("progress", _startup_progress)
 SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, BACKUPS, PROGRESS)

@@ -1,6 +1,6 @@
-"""The ways between other machines and this one's containers, and a copy of the network to try on.
+"""Probes the routes between other machines and this node's containers, in a network namespace.
 
-machine/adapters/firewall_netns_test.py says why they cannot be tried on the machine itself.
+machine/adapters/firewall_netns_test.py explains why they cannot be probed on the machine itself.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from nodeagent.errors import HostError
 from nodeagent.machine.model import Interface
 from nodeagent.machine.probe_protocol import Stage, Way
 
-MAX_WAYS = 20  # each that is closed takes its time-out
-# How the Engine passes a port on: the address that it is published at, the port, the container.
-_PASSED_ON = re.compile(
+MAX_ROUTES = 20  # each blocked route costs a full timeout
+# The Engine's DNAT rule: the published address and port, then the container's address and port.
+_DNAT_RULE = re.compile(
     r"(?m)^-A DOCKER(?:-INGRESS)? (?:-d (\S+)/32 )?.*-p tcp .*--dport (\d+) "
     r"-j DNAT --to-destination ([\d.]+):(\d+)$"
 )
 
 
-def _rules(context: Context) -> dict[str, str]:
+def _firewall_rules(context: Context) -> dict[str, str]:
     """Return all rules for IPv4, by the command that loads them; {} where there is no iptables."""
     run = context.probes.run
     rules = {}
@@ -34,87 +34,100 @@ def _rules(context: Context) -> dict[str, str]:
             if program != "ip6tables":
                 rules[f"{program}-restore"] = run(f"{program}-save")
         tables = re.findall(r"(?ms)^table (\S+ \S+) (\{.*?^\})", run("nft", "list", "ruleset"))
-        own = [f"table {name} {body}" for name, body in tables if capture_firewall.is_of_nft(name)]
-        rules |= {"nft -f -": "\n".join(own)} if own else {}
+        third_party = [
+            f"table {name} {body}"
+            for name, body in tables
+            if capture_firewall.is_third_party_table(name)
+        ]
+        rules |= {"nft -f -": "\n".join(third_party)} if third_party else {}
     return rules
 
 
-def _interface_of(context: Context, address: str) -> Interface | None:
-    """Return the interface in whose network an address is."""
+def _interface_for_address(context: Context, address: str) -> Interface | None:
+    """Return the interface whose subnet contains an address."""
     for interface in context.addresses:
         if IPv4Address(address) in IPv4Interface(interface.address).network:
             return interface
     return None
 
 
-def ways(context: Context, own_address: str, titles: Mapping[str, str]) -> dict[str, Way]:
-    """Return them by the names of their trials; `titles` says whose each published port is."""
-    found = {}
-    rules = context.once(_rules).get("iptables-restore", "")
-    for published_at, port, address, inside in _PASSED_ON.findall(rules):
-        bridge = _interface_of(context, address)
+def routes_to_probe(
+    context: Context, own_address: str, titles: Mapping[str, str]
+) -> dict[str, Way]:
+    """Return the routes to probe, by probe name; `titles` names each published port's container."""
+    routes = {}
+    rules = context.once(_firewall_rules).get("iptables-restore", "")
+    for published_at, port, address, container_port in _DNAT_RULE.findall(rules):
+        bridge = _interface_for_address(context, address)
         if bridge is not None and published_at in ("", own_address):
-            whose = titles.get(port, "the Swarm")
-            found[f"port {port} of {whose}, for other machines"] = Way(
-                bridge.name, address, int(inside), int(port)
+            publisher = titles.get(port, "the Swarm")
+            routes[f"port {port} of {publisher}, for other machines"] = Way(
+                bridge.name, address, int(container_port), int(port)
             )
-            found[f"the way out of {bridge.name}"] = Way(bridge.name, address)
-    return found if own_address != "127.0.0.1" else {}
+            routes[f"the way out of {bridge.name}"] = Way(bridge.name, address)
+    return routes if own_address != "127.0.0.1" else {}
 
 
-def rehearse(context: Context, own_address: str, due: Mapping[str, Way]) -> dict[str, str]:
-    """Return what is wrong with each way, or ""; nothing where the rules cannot be copied."""
-    card = next(each for each in context.addresses if each.address.startswith(f"{own_address}/"))
-    tried = dict(list(due.items())[:MAX_WAYS])
-    used = {way.bridge for way in tried.values()}
+def probe_routes(context: Context, own_address: str, due: Mapping[str, Way]) -> dict[str, str]:
+    """Return the error of each route, or ""; {} if the firewall's rules cannot be copied."""
+    interface = next(
+        each for each in context.addresses if each.address.startswith(f"{own_address}/")
+    )
+    probed = dict(list(due.items())[:MAX_ROUTES])
+    used = {route.bridge for route in probed.values()}
     bridges = {each.name: each.address for each in context.addresses if each.name in used}
     settings = ["net/ipv4/ip_forward"]
-    settings += [f"net/ipv4/conf/{name}/forwarding" for name in (card.name, *bridges)]
-    stage = Stage(
-        card=card.name,
-        address=card.address,
-        outsider=_outsider(context, own_address),
+    settings += [f"net/ipv4/conf/{name}/forwarding" for name in (interface.name, *bridges)]
+    network = Stage(
+        card=interface.name,
+        address=interface.address,
+        outsider=_remote_address(context, own_address),
         bridges=bridges,
         settings={name: context.text(f"/proc/sys/{name}") for name in settings},
-        rules=context.once(_rules),
-        ways=list(tried.values()),
+        rules=context.once(_firewall_rules),
+        ways=list(probed.values()),
     )
     try:
-        troubles = context.probes.rehearse(stage)
-    except HostError:  # a rule needs more than rules, such as a set of ipset(8)
+        errors = context.probes.rehearse(network)
+    except HostError:  # a rule refers to something that was not copied, such as an ipset(8)
         return {}
-    found = {}
-    for (name, way), trouble in zip(tried.items(), troubles, strict=True):
-        if trouble:
-            found[name] = f"on a copy of the firewall, {_ends(stage, way)}: {trouble}"
+    results = {}
+    for (name, route), error in zip(probed.items(), errors, strict=True):
+        if error:
+            results[name] = f"on a copy of the firewall, {_describe_route(network, route)}: {error}"
         else:
-            found[name] = _routing_trouble(context, stage, way)
-    return found
+            results[name] = _routing_error(context, network, route)
+    return results
 
 
-def _routing_trouble(context: Context, stage: Stage, way: Way) -> str:
-    """Ask the kernel where it would send a way's first packet: the copy has none of its routes."""
-    goal, source, comes_in, goes_out = stage.outsider, way.address, way.bridge, stage.card
-    if way.port:
-        goal, source, comes_in, goes_out = source, goal, goes_out, comes_in
-    question = ("ip", "route", "get", goal, "from", source, "iif", comes_in)
+def _routing_error(context: Context, network: Stage, route: Way) -> str:
+    """Return the error if the kernel would misroute a route's first packet, else "".
+
+    The kernel is asked because the test namespace has none of the machine's routing tables.
+    """
+    source, destination = route.address, network.outsider
+    in_interface, out_interface = route.bridge, network.card
+    if route.port:  # inbound
+        source, destination = destination, source
+        in_interface, out_interface = out_interface, in_interface
+    command = ("ip", "route", "get", destination, "from", source, "iif", in_interface)
     try:
-        route = " ".join(context.probes.run(*question).split())
+        answer = " ".join(context.probes.run(*command).split())
     except HostError as error:
-        route = error.cause
-        if "RTNETLINK" not in route:  # it is not the kernel's answer
+        answer = error.cause
+        if "RTNETLINK" not in answer:  # it is not the kernel's answer
             return ""
-    return "" if f" dev {goes_out} " in route else f"{' '.join(question)}: {route}"
+    return "" if f" dev {out_interface} " in answer else f"{' '.join(command)}: {answer}"
 
 
-def _ends(stage: Stage, way: Way) -> str:
-    if way.port:
-        return f"from {stage.outsider} to {way.address}:{way.inside} on {way.bridge}"
-    return f"from {way.address} to {stage.outsider}"
+def _describe_route(network: Stage, route: Way) -> str:
+    if route.port:
+        return f"from {network.outsider} to {route.address}:{route.inside} on {route.bridge}"
+    return f"from {route.address} to {network.outsider}"
 
 
-def _outsider(context: Context, own_address: str) -> str:
-    """Return the address of another node; of a neighbour in its network, if it is alone."""
+def _remote_address(context: Context, own_address: str) -> str:
+    """Return another node's address; if there is none, a neighbouring address in the subnet."""
     members, _ = Asker(context.probes).ask("agent/members", "recovery")
     others = {str(member.get("Addr")) for member in members or ()} - {own_address}
     return min(others, default=str(IPv4Address(int(IPv4Address(own_address)) ^ 2)))

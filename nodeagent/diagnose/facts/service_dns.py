@@ -1,6 +1,6 @@
-"""Tasks that run, and whose names this node's Engine has forgotten.
+"""Finds running tasks whose names this node's Engine no longer knows.
 
-Engines 29.0 to 29.7 may refuse the names of a node that has failed and is back
+Engines 29.0 to 29.7 may reject the names from a node that has failed and come back
 (https://github.com/moby/moby/issues/53141). Only a manager knows which tasks there should be.
 """
 
@@ -13,17 +13,17 @@ from typing import TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, Source
-from nodeagent.diagnose.facts.engine import ask_engine
-from nodeagent.diagnose.facts.overlay import SPACES
+from nodeagent.diagnose.facts.engine import query_engine
+from nodeagent.diagnose.facts.overlay import NAMESPACES
 from nodeagent.diagnose.facts.swarm import SWARM_NODES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.overlay_fdb import parse_endpoints
 from nodeagent.machine.stored_containers import time_of
 from nodeagent.machine.versions import numbers
 
-KNOWN_AFTER_S = 60.0  # a new task's name is on its way; Engines compare what they know each 30 s
-_MEANT_TO_RUN = urllib.parse.quote(json.dumps({"desired-state": ["running"]}))
-_ask = partial(ask_engine, timeout_s=3.0)
+KNOWN_AFTER_S = 60.0  # a new task's name takes time to spread; Engines sync every 30 s
+_DESIRED_RUNNING = urllib.parse.quote(json.dumps({"desired-state": ["running"]}))
+_query_engine = partial(query_engine, timeout_s=3.0)
 
 
 class UnknownTask(TypedDict):
@@ -35,7 +35,7 @@ class UnknownTask(TypedDict):
 def _unknown_tasks(context: Context) -> list[UnknownTask]:
     if context.mode != "native" or not context.is_active(paths.ENGINE_UNIT):
         return []
-    if not (29,) <= numbers(_ask(context, "/version")["Version"]) < (29, 8):
+    if not (29,) <= numbers(_query_engine(context, "/version")["Version"]) < (29, 8):
         return []
     nodes = SWARM_NODES.read(context)
     ready = {node["id"]: node["name"] for node in nodes if node["state"] == "ready"}
@@ -43,13 +43,15 @@ def _unknown_tasks(context: Context) -> list[UnknownTask]:
         return []
     began_before = context.probes.clock()["now"] - KNOWN_AFTER_S
     tasks = []
-    for task in _ask(context, f"/tasks?filters={_MEANT_TO_RUN}"):
+    for task in _query_engine(context, f"/tasks?filters={_DESIRED_RUNNING}"):
         status = task["Status"]
-        is_settled = status["State"] == "running" and time_of(status["Timestamp"]) < began_before
-        if is_settled and task.get("ServiceID") and task.get("NodeID") in ready:
+        has_run_long_enough = (
+            status["State"] == "running" and time_of(status["Timestamp"]) < began_before
+        )
+        if has_run_long_enough and task.get("ServiceID") and task.get("NodeID") in ready:
             tasks.append(task)
-    unknown = _not_listed(context, tasks)
-    services = _ask(context, "/services") if unknown else []
+    unknown = _unlisted_tasks(context, tasks)
+    services = _query_engine(context, "/services") if unknown else []
     names = {service["ID"]: service["Spec"]["Name"] for service in services}
     return [
         {"service": names[task["ServiceID"]], "node": ready[task["NodeID"]], "network": network}
@@ -58,10 +60,12 @@ def _unknown_tasks(context: Context) -> list[UnknownTask]:
     ]
 
 
-def _not_listed(context: Context, tasks: list[JsonObject]) -> list[tuple[JsonObject, str]]:
-    """Return each task, with a network of this node in which its address is not known."""
-    spaces = context.probes.glob(f"{SPACES}/*-*")  # each ends with the beginning of a network's id
-    ids_here = tuple(space.rpartition("-")[2] for space in spaces)
+def _unlisted_tasks(context: Context, tasks: list[JsonObject]) -> list[tuple[JsonObject, str]]:
+    """Return (task, network name) for each network on this node that lacks the task's address."""
+    namespaces = context.probes.glob(
+        f"{NAMESPACES}/*-*"
+    )  # each ends with the beginning of a network's id
+    ids_here = tuple(namespace.rpartition("-")[2] for namespace in namespaces)
     known: dict[str, set[str]] = {}
     found = []
     for task in tasks:
@@ -79,8 +83,14 @@ def _not_listed(context: Context, tasks: list[JsonObject]) -> list[tuple[JsonObj
 
 
 def _known_addresses(context: Context, network_id: str) -> set[str]:
-    """Return none where this node has left the network: else it has a load balancer at least."""
-    return set(parse_endpoints(_ask(context, f"/networks/{network_id}?verbose=true")).nodes)
+    """Return the addresses that this node knows in a network.
+
+    The set is empty only if the node has left the network; otherwise it has at least a load
+    balancer.
+    """
+    return set(
+        parse_endpoints(_query_engine(context, f"/networks/{network_id}?verbose=true")).nodes
+    )
 
 
 UNKNOWN_TASKS = Source("swarm.names", _unknown_tasks, is_slow=True)

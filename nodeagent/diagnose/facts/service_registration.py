@@ -10,31 +10,35 @@ from nodeagent.features.services.container_services import offer_of
 from nodeagent.machine.published_containers import FILE, read
 
 
-class Offers(TypedDict, total=False):
-    """What the containers offer; empty where the spec has no services."""
+class ExpectedServices(TypedDict, total=False):
+    """The services that the containers should have in Consul; empty if the spec turns them off."""
 
     services: dict[str, str]  # names by id
     complaints: list[str]  # about settings that the agent does not follow
     unchanged_s: float  # for how long no container has come or gone
 
 
-def _offers(context: Context) -> Offers:
-    """The agent hears of a change in the same moment as this, and needs a little longer."""
+def _expected_services(context: Context) -> ExpectedServices:
+    """Return the services to expect, and for how long the containers have been unchanged.
+
+    The agent learns of a change at the same moment as this source, and needs a little time to
+    register it.
+    """
     if context.spec is None or context.spec.services == "off":
         return {}
     probes = context.probes
     now = probes.clock()["now"]
-    top = f"{data_root(context)}/containers"
-    directory = probes.stat(top)
-    changes = [directory.mtime_s] if directory else []
+    containers_directory = f"{data_root(context)}/containers"
+    directory = probes.stat(containers_directory)
+    change_times = [directory.mtime_s] if directory else []
     services: dict[str, str] = {}
     complaints: list[str] = []
-    for path in probes.glob(f"{top}/*/{FILE}"):
+    for path in probes.glob(f"{containers_directory}/*/{FILE}"):
         file = probes.stat(path)
-        changes.append(file.mtime_s if file else now)
+        change_times.append(file.mtime_s if file else now)
         try:
             container = read(context.text(path))
-        except (ValueError, KeyError, TypeError, AttributeError):  # the Engine's trouble
+        except (ValueError, KeyError, TypeError, AttributeError):  # the Engine's problem
             continue
         if container and container.id in context.text(f"/proc/{container.pid}/cgroup"):
             offer = offer_of(container, context.spec.address)
@@ -43,9 +47,9 @@ def _offers(context: Context) -> Offers:
     return {
         "services": services,
         "complaints": complaints,
-        "unchanged_s": now - max(changes, default=0.0),
+        "unchanged_s": now - max(change_times, default=0.0),
     }
 
 
-OFFERS = Source("containers", _offers)
+OFFERS = Source("containers", _expected_services)
 SOURCES = (OFFERS,)

@@ -1,7 +1,7 @@
-"""What the agent's own steps say of this node: the same as `nodeagent plan` shows.
+"""Facts from the agent's own steps: the same results that `nodeagent plan` shows.
 
-A step knows better than any check what its part of the machine has to be like. So the steps are
-asked again for each diagnosis, and not read from the agent's last status, which may be from before
+A step knows better than any check what its part of the machine should be like. So the steps are
+queried anew for each diagnosis. The agent's last status is not used, because it may be from before
 the fault.
 """
 
@@ -16,11 +16,11 @@ from nodeagent.diagnose.facts import TOTAL_TIMEOUT_S, Context, Source
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import JsonObject
 
-ANSWER_S = TOTAL_TIMEOUT_S - 0.2  # so that what the other steps have said is not lost
+STEPS_TIMEOUT_S = TOTAL_TIMEOUT_S - 0.2  # so that the results of the other steps are not lost
 
 
 class StepRow(TypedDict, total=False):
-    """How a step stands: see StepResult in converge/cycle.py."""
+    """A step's result: see StepResult in converge/cycle.py."""
 
     name: str
     state: str
@@ -32,8 +32,8 @@ class StepRow(TypedDict, total=False):
     subject: str
 
 
-def _steps(context: Context) -> list[StepRow]:
-    """Return how the steps stand, in their order.
+def _step_results(context: Context) -> list[StepRow]:
+    """Return the steps' results, in their order.
 
     The states are those of a paused node (converge/cycle.py): nothing is changed, and a step with
     something to change is `due`. Where the time has run out, the last one is `unknown`: it is the
@@ -47,31 +47,31 @@ def _steps(context: Context) -> list[StepRow]:
     if not context.has(paths.SPEC):
         return []
 
-    told_rows: list[JsonObject] = []
+    reported: list[JsonObject] = []
     errors: list[Exception] = []
 
-    def ask() -> None:
+    def query() -> None:
         try:
-            ask_steps(told_rows.append)
+            ask_steps(reported.append)
         except SpecError:
-            pass  # the source `spec` has the sentence
+            pass  # the source `spec` reports it
         except Exception as error:  # noqa: BLE001  it is raised again below
             errors.append(error)
 
     # A daemon thread, because a step may wait for longer than this command is to take.
-    thread = threading.Thread(target=ask, name="ask-steps", daemon=True)
+    thread = threading.Thread(target=query, name="ask-steps", daemon=True)
     thread.start()
-    limit_s = ANSWER_S * context.probes.patience
+    limit_s = STEPS_TIMEOUT_S * context.probes.patience
     thread.join(limit_s)
     if errors:
         raise errors[0]
-    rows = cast("list[StepRow]", list(told_rows))
+    results = cast("list[StepRow]", list(reported))
     if thread.is_alive():
-        last_name = rows[-1]["name"] if rows else "nothing"
-        silence = f"no answer within {limit_s:.1f} s from the step after {last_name}"
-        rows.append({"name": "", "state": "unknown", "sentence": silence, "fix": ""})
-    return rows
+        last_name = results[-1]["name"] if results else "nothing"
+        message = f"no answer within {limit_s:.1f} s from the step after {last_name}"
+        results.append({"name": "", "state": "unknown", "sentence": message, "fix": ""})
+    return results
 
 
-STEPS = Source("steps", _steps)
+STEPS = Source("steps", _step_results)
 SOURCES = (STEPS,)

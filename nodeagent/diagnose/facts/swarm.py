@@ -26,7 +26,7 @@ from nodeagent.steps.swarm.mode import SWARM_STATE
 
 ENGINE = f"unix:{paths.ENGINE_SOCKET}:"
 SYSTEM_ENGINE = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:"
-MAX_MANAGERS = 5  # that are asked
+MAX_MANAGERS = 5  # that are probed
 CONNECT_TIMEOUT_S = 0.25
 
 
@@ -35,7 +35,7 @@ class SwarmFiles(TypedDict, total=False):
 
     is_member: bool  # if not, there is no other key
     place: str  # the directory
-    address: str  # the one that it gives the Swarm, without a port
+    address: str  # the advertised address, without a port
     problem: str  # what is damaged
     certificate: list[JsonObject]  # the node's or none, as Probes.certificates has it
 
@@ -50,15 +50,16 @@ class SwarmView(TypedDict):
     managers: list[str]  # each ip:port
 
 
-class SwarmNode(TypedDict):
+class SwarmNodeFacts(TypedDict):
     id: str
     name: str
     address: str
     role: str
     availability: str
     state: str
-    zone: str  # its label of that name; "" without one. Release 0.1.0 has neither this key,
-    held_for: str  # nor this: why the servers have drained or paused it; "" if they have not
+    # Bundles of release 0.1.0 lack these two keys.
+    zone: str  # its label of that name; "" without one
+    held_for: str  # why the servers have cordoned (drained or paused) it; "" if they have not
 
 
 class SwarmRecord(TypedDict, total=False):
@@ -71,15 +72,15 @@ class SwarmRecord(TypedDict, total=False):
 
 class SwarmContainer(TypedDict):
     pid: int
-    process: str  # its state: see Process in units.py
+    process: str  # its state: see ProcessFacts in units.py
 
 
-def _files(context: Context) -> SwarmFiles:
+def _swarm_files(context: Context) -> SwarmFiles:
     root = data_root(context)
-    place = f"{root}/swarm"
+    directory = f"{root}/swarm"
     state_file = f"{root}/{SWARM_STATE}"
-    certificate_file = f"{place}/certificates/swarm-node.crt"
-    key_file = f"{place}/certificates/swarm-node.key"
+    certificate_file = f"{directory}/certificates/swarm-node.crt"
+    key_file = f"{directory}/certificates/swarm-node.key"
     state = context.probes.read(state_file)
     if state is None:
         return {"is_member": False}
@@ -89,14 +90,14 @@ def _files(context: Context) -> SwarmFiles:
         "address": "",
         "problem": "",
         "certificate": [],
-        "place": place,
+        "place": directory,
     }
     try:
         advertised = str(json_text.parse(state)["AdvertiseAddr"])  # ip:port
         facts["address"] = advertised.rpartition(":")[0]
     except (ValueError, KeyError, TypeError):
         facts["problem"] = f"{state_file} is not the Engine's JSON"
-    if context.has(paths.ADOPTED):  # its owner may have given the Swarm one behind a NAT
+    if context.has(paths.ADOPTED):  # its owner may have advertised an address behind a NAT
         facts["address"] = ""
     certificate = context.probes.read(certificate_file)
     if certificate is None:
@@ -112,7 +113,7 @@ def _files(context: Context) -> SwarmFiles:
     return facts
 
 
-def _engine(context: Context) -> SwarmView:
+def _swarm_view(context: Context) -> SwarmView:
     if not context.is_active(paths.ENGINE_UNIT):
         raise HostError("ask", "the Docker Engine", "it does not run")
     swarm = context.probes.get(f"{ENGINE}/info").body["Swarm"]
@@ -127,10 +128,10 @@ def _engine(context: Context) -> SwarmView:
     }
 
 
-def _managers(context: Context) -> dict[str, list[str]]:
-    """By each manager's ip:port: how a connection goes, and the subject of its certificate."""
+def _probe_managers(context: Context) -> dict[str, list[str]]:
+    """Return, by each manager's ip:port, the connection's result and its certificate's subject."""
     answers = {}
-    managers = _engine(context)["managers"]
+    managers = _swarm_view(context)["managers"]
     for manager in managers[:MAX_MANAGERS]:
         try:
             subject = _served_subject(context.probes, manager)
@@ -147,20 +148,20 @@ def _served_subject(probes: Probes, manager: str) -> str:
     return str(certificate["subject"])
 
 
-def _nodes(context: Context) -> list[SwarmNode]:
-    """What a manager lists.
+def _list_nodes(context: Context) -> list[SwarmNodeFacts]:
+    """Return the Swarm's nodes; [] on a worker, or without a leader.
 
-    It is asked only if there is a leader: else it would wait for one for 20 s.
+    Without a leader the manager is not queried, because it would wait 20 s for one.
     """
-    engine = _engine(context)
+    engine = _swarm_view(context)
     has_leader = engine["state"] == "active" and not engine["error"]
     if not engine["is_manager"] or not has_leader:
         return []
     nodes = context.probes.get(f"{ENGINE}/nodes").body
-    return [_node(node) for node in nodes]
+    return [_node_facts(node) for node in nodes]
 
 
-def _node(entry: JsonObject) -> SwarmNode:
+def _node_facts(entry: JsonObject) -> SwarmNodeFacts:
     node = swarm_node(entry)
     hold = Hold.of(node)
     return {
@@ -175,7 +176,7 @@ def _node(entry: JsonObject) -> SwarmNode:
     }
 
 
-def _record(context: Context) -> SwarmRecord:
+def _swarm_record(context: Context) -> SwarmRecord:
     spec = context.spec
     if spec is None:
         return {}
@@ -199,8 +200,8 @@ def _record(context: Context) -> SwarmRecord:
     return facts
 
 
-def _containers(context: Context) -> dict[str, SwarmContainer]:
-    """A classic Swarm's own containers that are there, by name."""
+def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
+    """Return a classic Swarm's own containers by name, as far as they exist."""
     if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
     containers: dict[str, SwarmContainer] = {}
@@ -212,10 +213,10 @@ def _containers(context: Context) -> dict[str, SwarmContainer]:
     return containers
 
 
-SWARM_FILES = Source("swarm.files", _files)
-SWARM_ENGINE = Source("swarm.engine", _engine)
-SWARM_MANAGERS = Source("swarm.managers", _managers)
-SWARM_NODES = Source("swarm.nodes", _nodes)
-SWARM_RECORD = Source("swarm.record", _record)
-SWARM_CONTAINERS = Source("swarm.containers", _containers)
+SWARM_FILES = Source("swarm.files", _swarm_files)
+SWARM_ENGINE = Source("swarm.engine", _swarm_view)
+SWARM_MANAGERS = Source("swarm.managers", _probe_managers)
+SWARM_NODES = Source("swarm.nodes", _list_nodes)
+SWARM_RECORD = Source("swarm.record", _swarm_record)
+SWARM_CONTAINERS = Source("swarm.containers", _classic_containers)
 SOURCES = (SWARM_FILES, SWARM_ENGINE, SWARM_MANAGERS, SWARM_NODES, SWARM_RECORD, SWARM_CONTAINERS)

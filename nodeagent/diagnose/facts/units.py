@@ -1,8 +1,8 @@
-"""Facts about the services of a node, as systemd has them, about cloud-init and the agent's files.
+"""Facts about a node's systemd units, about cloud-init, and about the agent's files.
 
-The properties of all units are the source `units` of run.py. Here is what takes a look of its own:
-last lines of the journal, states of processes, modes of files. The keys are part of the format of
-bundles (`diagnose --bundle`), which other releases read: add some, and rename none.
+The properties of all units are the source `units` in preconditions.py. This module has what needs a
+separate read: the last lines of the journal, process states and file modes. The keys are part of
+the format of bundles (`diagnose --bundle`), which other releases read: add some, and rename none.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Properties, Source, as_json, as_object
+from nodeagent.diagnose.facts import Context, Source, UnitProperties, as_json, as_object
 from nodeagent.errors import HostError
 from nodeagent.machine.model import JsonObject
 
@@ -42,7 +42,7 @@ PRIVATE_FILES = (
     paths.ENGINE_SIGNED,
 )
 # What root's programs read or run, and only root may change: files, and all files in directories.
-OWN = (
+ROOT_OWNED_FILES = (
     "/etc/hosts",
     f"{paths.MACHINE_ID}",
     f"{paths.SPEC.parent}/*",
@@ -58,10 +58,10 @@ OWN = (
     f"{paths.CONSUL_CONFIG.parent}/*",
     f"{paths.CONSUL_CONFIG.parent}/*/*",
 )
-WRITABLE = 0o022  # mode bits: by the group, by others
+WRITABLE_BITS = 0o022  # mode bits: by the group, by others
 USER_DATA = "/var/lib/cloud/instances/*/user-data.txt*"
 
-RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # there if we need resolved to run
+RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # exists if we need resolved
 
 
 class Process(TypedDict, total=False):
@@ -71,7 +71,7 @@ class Process(TypedDict, total=False):
     program: str
     command: str
     state: str  # R, S, D (it waits for a disk), T (a signal has stopped it) or Z; "": it is gone
-    ticks: int  # of CPU that it has used, a hundred in a second
+    ticks: int  # the CPU time that it has used, in hundredths of a second
     busy_percent: int  # of one CPU
 
 
@@ -101,26 +101,26 @@ def process(context: Context, pid: int) -> Process:
     fields = stat.rpartition(")")[2].split()  # the name before it may have spaces and brackets
     if not fields:
         return {"pid": pid, "state": "", "ticks": 0}
-    ticks = fields[11:13]  # by itself, and in the kernel
+    ticks = fields[11:13]  # user time and system time
     return {"pid": pid, "state": fields[0], "ticks": sum(map(int, ticks))}
 
 
-def _logs(context: Context) -> dict[str, list[str]]:
+def _inactive_unit_logs(context: Context) -> dict[str, list[str]]:
     """Return the last lines of each unit that is installed and does not run."""
     logs = {}
     for unit in LOGGED_UNITS:
         properties = context.unit(unit)
         is_installed = properties.get("LoadState") == "loaded"
         if is_installed and properties.get("ActiveState") != "active":
-            logs[unit] = _last_run(context, unit, properties)
+            logs[unit] = _last_run_log(context, unit, properties)
     return logs
 
 
-def _last_run(context: Context, unit: str, properties: Properties) -> list[str]:
-    """Return the last lines of one run, and systemd's own on it; none if there was none.
+def _last_run_log(context: Context, unit: str, properties: UnitProperties) -> list[str]:
+    """Return the last journal lines of a unit's latest run, systemd's included; [] if it never ran.
 
-    The errors of earlier runs are not why this one ended. They are if systemd starts the unit again
-    and again: then this one may not have come to its error yet.
+    Errors of earlier runs do not explain why this one ended, unless systemd keeps restarting the
+    unit: then this run may not have reached its error yet.
     """
     if properties.get("NRestarts") not in ("", "0", None):
         return context.journal("-u", unit, lines=LOG_LINES)
@@ -141,7 +141,7 @@ def _process_states(context: Context) -> dict[str, str]:
     return states
 
 
-def _jobs(context: Context) -> list[str]:
+def _pending_jobs(context: Context) -> list[str]:
     """Return the units for which systemd still has a job to do."""
     output = context.probes.run("systemctl", "list-jobs", "--plain", "--no-legend", "--no-pager")
     units = []
@@ -152,7 +152,7 @@ def _jobs(context: Context) -> list[str]:
     return sorted(units)
 
 
-def _cloud_init(context: Context) -> CloudInit:
+def _cloud_init_status(context: Context) -> CloudInit:
     """Read cloud-init's own files: `cloud-init status` would take a second."""
     status_text = context.text("/run/cloud-init/status.json")
     status = as_object(status_text).get("v1", {})
@@ -160,7 +160,7 @@ def _cloud_init(context: Context) -> CloudInit:
     errors = []
     for name, stage in sorted(stages.items()):
         errors += [f"{name}: {error}" for error in stage.get("errors", [])]
-    # The warning about user-data that it can make nothing of quotes it, and so is not returned.
+    # The warning about unrecognised user-data quotes that data, so it is not returned.
     warnings = [str(stage.get("recoverable_errors")) for stage in stages.values()]
     return {
         "is_installed": bool(context.probes.glob("/usr/bin/cloud-init")),
@@ -174,7 +174,7 @@ def _cloud_init(context: Context) -> CloudInit:
     }
 
 
-def _identity(context: Context) -> JsonObject:
+def _identity_record(context: Context) -> JsonObject:
     """Return what this node recorded of the machine that it is on; {} before the first time."""
     text = context.probes.read(str(paths.IDENTITY))
     if not text:
@@ -185,7 +185,7 @@ def _identity(context: Context) -> JsonObject:
     return record
 
 
-def _private(context: Context) -> dict[str, list[int]]:
+def _private_file_modes(context: Context) -> dict[str, list[int]]:
     """Return mode and owner's uid of each file that is for root alone, as far as it is there."""
     modes = {}
     names = [str(path) for path in PRIVATE_FILES]
@@ -197,20 +197,20 @@ def _private(context: Context) -> dict[str, list[int]]:
     return modes
 
 
-def _changeable(context: Context) -> dict[str, list[int]]:
+def _files_writable_by_others(context: Context) -> dict[str, list[int]]:
     """Return mode and owner's uid of each of our files that others than root can change."""
     changeable = {}
-    for pattern in OWN:
+    for pattern in ROOT_OWNED_FILES:
         for path in context.probes.glob(pattern):
             file = context.probes.stat(path)
             if file is None or file.is_directory:
                 continue
-            if file.uid != 0 or file.mode & WRITABLE:
+            if file.uid != 0 or file.mode & WRITABLE_BITS:
                 changeable[path] = [file.mode, file.uid]
     return changeable
 
 
-def _agent(context: Context) -> AgentFiles:
+def _agent_files(context: Context) -> AgentFiles:
     program = context.probes.stat(str(paths.LAUNCHER))
     return {
         "is_paused": context.has(paths.PAUSED),
@@ -223,7 +223,7 @@ def _agent(context: Context) -> AgentFiles:
 
 
 def _lock_holder(context: Context, path: str) -> Process:
-    """Return pid and command of the process that has a file as its lock; {} for none.
+    """Return pid and command of the process that holds the lock on a file; {} for none.
 
     /proc/locks names files by their inodes, and processes that wait for a lock after `->`:
     proc_locks(5).
@@ -243,12 +243,12 @@ def _lock_holder(context: Context, path: str) -> Process:
     return {}
 
 
-UNIT_LOGS = Source("units.logs", _logs)
+UNIT_LOGS = Source("units.logs", _inactive_unit_logs)
 PROCESS_STATES = Source("units.processes", _process_states)
-JOBS = Source("units.jobs", _jobs)
-CLOUD_INIT = Source("cloud-init", _cloud_init)
-IDENTITY = Source("identity", _identity)
-PRIVATE = Source("private", _private)
-CHANGEABLE = Source("changeable", _changeable)
-AGENT = Source("agent", _agent)
+JOBS = Source("units.jobs", _pending_jobs)
+CLOUD_INIT = Source("cloud-init", _cloud_init_status)
+IDENTITY = Source("identity", _identity_record)
+PRIVATE = Source("private", _private_file_modes)
+CHANGEABLE = Source("changeable", _files_writable_by_others)
+AGENT = Source("agent", _agent_files)
 SOURCES = (UNIT_LOGS, PROCESS_STATES, JOBS, CLOUD_INIT, IDENTITY, PRIVATE, CHANGEABLE, AGENT)

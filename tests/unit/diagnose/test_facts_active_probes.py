@@ -1,4 +1,4 @@
-"""Trials count where they succeeded before; slow ones are waited for if nothing else is wrong."""
+"""Active probes count if they passed before; slow ones are awaited if nothing else is wrong."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.diagnose import facts
 from nodeagent.diagnose.baseline import capture_workloads
-from nodeagent.diagnose.baseline.snapshot_history import Album
+from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.facts import (
     Comparison,
@@ -27,48 +27,50 @@ from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import make_spec
 
 HOST = "packages.example.net"
-OF_CONSUL = "consul.service.consul"
-AGAIN = "Temporary failure in name resolution"
+CONSUL_NAME = "consul.service.consul"
+TEMPORARY_FAILURE = "Temporary failure in name resolution"
 NOW = 1.7e9
 
 
-def machine(*worked: str, **values: Any) -> FakeProbes:
-    album = Album(latest={"mount": {}}, well_at=NOW, worked=worked)
+def machine(*passed_probes: str, **values: Any) -> FakeProbes:
+    history = SnapshotHistory(latest={"mount": {}}, healthy_at=NOW, passed_probes=passed_probes)
     sources = f"deb https://me:secret@{HOST}/debian trixie main\n# deb http://example.org/ a b\n"
-    files = {str(paths.SNAPSHOTS): album.dump(), "/etc/apt/sources.list": sources}
+    files = {str(paths.SNAPSHOTS): history.dump(), "/etc/apt/sources.list": sources}
     return FakeProbes(files=files, **values)
 
 
-@pytest.mark.parametrize(("worked", "failed"), [((), {}), ((HOST,), {HOST: AGAIN})])
+@pytest.mark.parametrize(
+    ("passed_probes", "failed"), [((), {}), ((HOST,), {HOST: TEMPORARY_FAILURE})]
+)
 def test_a_name_is_missed_only_where_it_resolved(
-    worked: tuple[str], failed: dict[str, str]
+    passed_probes: tuple[str], failed: dict[str, str]
 ) -> None:
-    context = Context(machine(*worked, resolved={HOST: AGAIN}))
+    context = Context(machine(*passed_probes, resolved={HOST: TEMPORARY_FAILURE}))
     assert active_probes.NAMES.read(context) == {"worked": [], "failed": failed}
 
 
-def test_for_a_picture_all_is_tried_and_no_such_name_is_an_answer() -> None:
-    context = Context(machine(resolved={HOST: ""}), comparison=Comparison(tries_all=True))
+def test_for_a_snapshot_all_probes_run_and_no_such_name_is_an_answer() -> None:
+    context = Context(machine(resolved={HOST: ""}), comparison=Comparison(runs_all_probes=True))
     any_names = [f"any name below {host}" for host in (HOST, "registry-1.docker.io")]
     assert active_probes.NAMES.read(context) == {"worked": [HOST, *any_names], "failed": {}}
 
 
-@pytest.mark.parametrize(("answer", "failed"), [("10.0.0.1", [OF_CONSUL]), ("refused", [])])
+@pytest.mark.parametrize(("answer", "failed"), [("10.0.0.1", [CONSUL_NAME]), ("refused", [])])
 def test_the_resolver_is_not_blamed_for_consul(answer: str, failed: list[str]) -> None:
-    context = Context(machine(OF_CONSUL, dns_answers={(OF_CONSUL, "A"): answer}))
+    context = Context(machine(CONSUL_NAME, dns_answers={(CONSUL_NAME, "A"): answer}))
     context.__dict__["spec"] = make_spec()
     assert list(active_probes.NAMES.read(context)["failed"]) == failed
 
 
-def test_what_its_owner_means_is_not_missed() -> None:
-    comparison = Comparison(is_forgetful=True, tries_all=True)
-    context = Context(machine(HOST, resolved={HOST: AGAIN}), comparison=comparison)
+def test_no_probe_counts_as_failed_when_the_baseline_is_ignored() -> None:
+    comparison = Comparison(ignores_baseline=True, runs_all_probes=True)
+    context = Context(machine(HOST, resolved={HOST: TEMPORARY_FAILURE}), comparison=comparison)
     assert active_probes.NAMES.read(context)["failed"] == {}
 
 
 def test_a_disk_of_fstab_that_is_gone_and_one_that_takes_nothing() -> None:
-    worked = ("mount /srv", "mount /mnt/old", "write to /var")
-    probes = machine(*worked, unwritable={"/var": "No space left on device", "/tmp": "No"})
+    passed_probes = ("mount /srv", "mount /mnt/old", "write to /var")
+    probes = machine(*passed_probes, unwritable={"/var": "No space left on device", "/tmp": "No"})
     probes.files["/etc/fstab"] = "/dev/b /srv ext4 defaults 0 2\n#/dev/c /mnt/old ext4 defaults\n"
     assert active_probes.DISKS.read(Context(probes))["failed"] == {
         "mount /srv": "nothing is mounted there",
@@ -87,8 +89,8 @@ def test_the_socket_is_tried_as_each_user_who_had_it(
     name = f"use {paths.ENGINE_SOCKET} as user anna"
     probes = machine(name)
     probes.files |= {"/etc/passwd": users, "/etc/group": f"docker:x:103:{members}\n"}
-    place = active_probes._users_of_socket(Context(probes)).get(name)
-    assert (place.gid if place else None) == gid
+    target = active_probes._socket_targets(Context(probes)).get(name)
+    assert (target.gid if target else None) == gid
 
 
 def task(state: str, desired: str, age_s: float, error: str = "") -> dict[str, Any]:
@@ -115,8 +117,8 @@ NEXT = task("preparing", "running", 1)
     ids=["pulls", "new", "waits", "once", "and-long-ago", "again", "given-up", "done-in-the-end"],
 )
 def test_why_a_task_is_missing(tasks: list[dict[str, Any]], error: str) -> None:
-    words, is_new = workloads._why_missing(tasks, 1, NOW)
-    assert f"{'new: ' if is_new else ''}{words}" == error
+    error_text, is_new = workloads._why_missing(tasks, 1, NOW)
+    assert f"{'new: ' if is_new else ''}{error_text}" == error
 
 
 def stored(
@@ -136,10 +138,10 @@ def stored(
         "RestartPolicy": {"Name": policy},
         "LogConfig": {"Type": "local"},
     }
-    place = f"/var/lib/docker/containers/{name}"
-    probes.files[f"{place}/config.v2.json"] = json.dumps(file)
-    probes.files[f"{place}/hostconfig.json"] = json.dumps(settings)
-    probes.files[f"{place}/resolv.conf"] = "nameserver 169.254.53.53\n"
+    directory = f"/var/lib/docker/containers/{name}"
+    probes.files[f"{directory}/config.v2.json"] = json.dumps(file)
+    probes.files[f"{directory}/hostconfig.json"] = json.dumps(settings)
+    probes.files[f"{directory}/resolv.conf"] = "nameserver 169.254.53.53\n"
     probes.files["/proc/7/cmdline"] = "httpd"
 
 
@@ -190,7 +192,7 @@ def test_what_a_worker_knows_of_a_task_that_has_left_it(
     stored(probes, "db.1", "db", Running=False, ExitCode=143, age_s=age_s)
     row = [noted_on, "db", "no suitable node", "node.labels.db==1", NOW - age_s]
     record = json.dumps([[row], {}])
-    monkeypatch.setattr(workloads, "read_key", lambda *_: record)
+    monkeypatch.setattr(workloads, "read_consul_key", lambda *_: record)
     context = Context(probes)
     context.__dict__["spec"] = make_spec()
     assert [(lack["error"], lack["is_new"]) for lack in workloads.LACKS.read(context)] == lacks
@@ -202,7 +204,7 @@ def test_a_worker_has_the_name_of_a_rejected_service_from_the_managers(
     """Its last container here is removed after five tasks that had none."""
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - 1))
     line = f'time="{at}" msg="fatal task error" error="No such image" module=a service.id=x4k1\n'
-    monkeypatch.setattr(workloads, "read_key", lambda *_: json.dumps([[], {"x4k1": "db"}]))
+    monkeypatch.setattr(workloads, "read_consul_key", lambda *_: json.dumps([[], {"x4k1": "db"}]))
     context = Context(machine(commands={("journalctl",): line * 2}))
     context.__dict__["spec"] = make_spec()
     assert [lack["service"] for lack in workloads.LACKS.read(context)] == ["db"]
@@ -226,18 +228,20 @@ def test_a_slow_source_is_waited_for_unless_enough_is_known(
     assert list(collected.unknown) == (["slow"] if is_enough else [])
 
 
-def test_what_was_done_in_the_second_of_a_picture_is_part_of_it(
+def test_what_was_done_in_the_second_of_a_snapshot_is_part_of_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A picture's time is in whole seconds, and a file's is not."""
+    """A snapshot's time is in whole seconds, and a file's is not."""
     path = "/etc/containerd/config.toml"
     maintenance = {"node": Item("a reason", NOW + 0.4)}
-    picture = {"file": {path: Item("644 0:0 0a", NOW + 0.4)}, "maintenance": maintenance}
-    album = Album(well_at=NOW).with_picture({"file": {}, "maintenance": {}}, NOW - 60)
-    album = album.with_picture(picture, NOW)
-    context = Context(FakeProbes(files={str(paths.SNAPSHOTS): album.dump()}))
-    monkeypatch.setattr(baseline_diff, "take", lambda _view: picture)
+    snapshot = {"file": {path: Item("644 0:0 0a", NOW + 0.4)}, "maintenance": maintenance}
+    history = SnapshotHistory(healthy_at=NOW).with_snapshot(
+        {"file": {}, "maintenance": {}}, NOW - 60
+    )
+    history = history.with_snapshot(snapshot, NOW)
+    context = Context(FakeProbes(files={str(paths.SNAPSHOTS): history.dump()}))
+    monkeypatch.setattr(baseline_diff, "take_snapshot", lambda _view: snapshot)
     monkeypatch.setattr(capture_workloads, "maintenance", lambda _view: maintenance)
     earlier = [change["name"] for change in baseline_diff.CHANGES.read(context)["earlier"]]
-    are_new = [aside["is_new"] for aside in workloads.ASIDE.read(context)]
+    are_new = [entry["is_new"] for entry in workloads.ASIDE.read(context)]
     assert (earlier, are_new) == ([path], [False])

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Tell, boltdb_files, packages, steps, units
+from nodeagent.diagnose.facts import Context, ReportStep, boltdb_files, packages, steps, units
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.probe_protocol import Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -20,7 +20,7 @@ SOURCES = (
     *units.SOURCES,
 )
 
-KERNEL = {"name": "kernel", "state": "done", "sentence": "all is well", "fix": ""}
+KERNEL = {"name": "kernel", "state": "done", "sentence": "all is fine", "fix": ""}
 SECRETS = {"name": "secrets", "state": "blocked", "sentence": "it is not JSON", "fix": "copy it"}
 
 
@@ -33,48 +33,48 @@ def with_spec(**options: Any) -> FakeProbes:
     return FakeProbes(files={str(paths.SPEC): "cluster: demo\n"}, **options)
 
 
-def test_the_steps_are_told_in_their_order() -> None:
-    def ask(tell: Tell) -> None:
-        tell(KERNEL)
-        tell(SECRETS)
+def test_the_steps_are_reported_in_their_order() -> None:
+    def query(report: ReportStep) -> None:
+        report(KERNEL)
+        report(SECRETS)
 
-    assert read("steps", with_spec(), ask_steps=ask) == [KERNEL, SECRETS]
+    assert read("steps", with_spec(), ask_steps=query) == [KERNEL, SECRETS]
 
 
 def test_a_step_that_hangs_does_not_hide_what_others_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steps, "ANSWER_S", 0.05)
+    monkeypatch.setattr(steps, "STEPS_TIMEOUT_S", 0.05)
     end = threading.Event()
 
-    def ask(tell: Tell) -> None:
-        tell(KERNEL)
+    def query(report: ReportStep) -> None:
+        report(KERNEL)
         end.wait(30)
 
     try:
-        rows = read("steps", with_spec(), ask_steps=ask)
+        results = read("steps", with_spec(), ask_steps=query)
     finally:
         end.set()
-    assert [row["state"] for row in rows] == ["done", "unknown"]
-    assert rows[1]["sentence"] == "no answer within 0.1 s from the step after kernel"
+    assert [row["state"] for row in results] == ["done", "unknown"]
+    assert results[1]["sentence"] == "no answer within 0.1 s from the step after kernel"
 
 
 def test_a_wrong_spec_is_the_business_of_another_source() -> None:
-    def ask(_tell: Tell) -> None:
+    def query(_report: ReportStep) -> None:
         raise SpecError(())
 
-    assert read("steps", with_spec(), ask_steps=ask) == []
-    assert read("steps", FakeProbes(), ask_steps=ask) == [], "there is no spec"
+    assert read("steps", with_spec(), ask_steps=query) == []
+    assert read("steps", FakeProbes(), ask_steps=query) == [], "there is no spec"
 
 
 def test_an_error_of_the_machine_is_the_reason_why_nothing_is_known() -> None:
-    def ask(_tell: Tell) -> None:
+    def query(_report: ReportStep) -> None:
         raise HostError("read", paths.METADATA, "nobody has asked yet")
 
     with pytest.raises(HostError, match="nobody has asked yet"):
-        read("steps", with_spec(), ask_steps=ask)
+        read("steps", with_spec(), ask_steps=query)
     with pytest.raises(HostError, match="on another machine"):
         read("steps", with_spec())
     with pytest.raises(PermissionError):
-        read("steps", with_spec(runs_as_root=False), ask_steps=ask)
+        read("steps", with_spec(runs_as_root=False), ask_steps=query)
 
 
 def test_a_package_without_its_program_is_not_whole() -> None:

@@ -33,7 +33,7 @@ STAT = "632 (con sul) {} 1 632 632 0 -1 4194560 1 0 0 0 40 2 0 0 20 0 13 0 99"
 TOKENS = json.dumps({"recovery": "r-token", "token": "t-token"})
 
 
-def see(name: str, probes: FakeProbes) -> Any:
+def read(name: str, probes: FakeProbes) -> Any:
     return SOURCES[name].read(Context(probes))
 
 
@@ -50,7 +50,7 @@ def test_no_check_stumbles_over_the_state_of_another(case: Case) -> None:
 def test_the_container_is_asked_for_only_where_its_engine_runs() -> None:
     probes = FakeProbes(commands={UNITS: f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=inactive\n"})
     with pytest.raises(HostError, match="is not active"):
-        see("consul.status", probes)
+        read("consul.status", probes)
 
 
 def test_a_container_that_runs_and_its_process() -> None:
@@ -60,10 +60,10 @@ def test_a_container_that_runs_and_its_process() -> None:
         answers={INSPECT: ok({"State": state, "RestartCount": 0})},
         files={"/proc/632/stat": STAT.format("T")},
     )
-    facts = see("consul.status", probes)
+    facts = read("consul.status", probes)
     assert (facts["status"], facts["holders"]) == ("running", {})
     del probes.files["/proc/632/stat"]
-    assert see("consul.status", probes)["status"] == "lost"
+    assert read("consul.status", probes)["status"] == "lost"
 
 
 def test_who_has_the_port_that_servers_have_since_1_14() -> None:
@@ -74,7 +74,7 @@ def test_who_has_the_port_that_servers_have_since_1_14() -> None:
         answers={INSPECT: ok({"State": state, "RestartCount": 4})},
         listening_ports=[other],
     )
-    assert see("consul.status", probes)["holders"] == {"8503": {"program": "nc", "pid": 7}}
+    assert read("consul.status", probes)["holders"] == {"8503": {"program": "nc", "pid": 7}}
 
 
 def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
@@ -87,7 +87,7 @@ def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
             {"protocol": "tcp", "address": "0.0.0.0", "port": 22, "pid": 8, "program": "sshd"},
         ],
     )
-    assert see("consul.status", probes)["holders"] == {"8300": {"program": "nc", "pid": 7}}
+    assert read("consul.status", probes)["holders"] == {"8300": {"program": "nc", "pid": 7}}
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
 )
 def test_no_container_and_no_engine(answer: Answer | str, expected: dict[str, str]) -> None:
     probes = FakeProbes(commands={UNITS: ENGINE_IS_UP}, answers={INSPECT: answer})
-    assert see("consul.status", probes) == expected
+    assert read("consul.status", probes) == expected
 
 
 def line(text: str, second: int) -> str:
@@ -115,7 +115,7 @@ def log_of(*lines: tuple[str, int], running: bool = True) -> Any:
         f"{CONTAINER}/c1-json.log": '{"log": "torn\n'
         + "\n".join(line(text, second) for text, second in lines),
     }
-    return see("consul.log", FakeProbes(files=files))
+    return read("consul.log", FakeProbes(files=files))
 
 
 def test_the_log_keeps_what_is_wrong_once_with_when_it_was_said_last() -> None:
@@ -208,13 +208,13 @@ def test_without_a_leader_only_what_needs_none_is_asked() -> None:
             f"{BASE}/v1/status/peers": ok(["10.10.0.11:8300", "10.10.0.12:8300"]),
         },
     )
-    facts = see("consul.agent", probes)
+    facts = read("consul.agent", probes)
     assert facts["http"] == "ok"
     assert facts["leader"] == ""
     assert facts["names"] == {"10.10.0.12": "s2"}
     assert [row["is_voter"] for row in facts["self"]["raft"]] == [True, False]
     assert facts["members"][0]["status"] == "failed"
-    assert see("consul.led", probes) == {}
+    assert read("consul.led", probes) == {}
 
 
 def test_what_answers_instead_of_consul() -> None:
@@ -224,9 +224,9 @@ def test_what_answers_instead_of_consul() -> None:
         listening_ports=[holder],
         files={"/proc/632/stat": STAT.format("S")},
     )
-    facts = see("consul.agent", probes)
+    facts = read("consul.agent", probes)
     assert (facts["http"], facts["listener"]["program"]) == ("foreign", "web")
-    assert see("consul.agent", FakeProbes())["http"] == "refused"
+    assert read("consul.agent", FakeProbes())["http"] == "refused"
 
 
 def test_what_is_not_consul_gets_no_token() -> None:
@@ -248,7 +248,7 @@ def test_what_is_not_consul_gets_no_token() -> None:
         files={str(paths.CONSUL_TOKENS): '{"token": "ours", "recovery": "ours, too"}'},
     )
     for source in ("consul.agent", "consul.led"):
-        see(source, probes)
+        read(source, probes)
     assert probes.got == []
 
 
@@ -268,11 +268,11 @@ WEB = {"Spec": {"Name": "web"}, "Endpoint": {"Ports": [{"PublishedPort": 8300}]}
     ids=["a-manager", "a-worker"],
 )
 def test_who_publishes_a_port_of_consuls(answers: dict[str, Answer | str], name: str) -> None:
-    assert see("consul.ingress", FakeProbes(answers=answers, commands=RULES)) == {"8300": name}
-    assert see("consul.ingress", FakeProbes(answers=answers)) == {}
+    assert read("consul.ingress", FakeProbes(answers=answers, commands=RULES)) == {"8300": name}
+    assert read("consul.ingress", FakeProbes(answers=answers)) == {}
 
 
-def test_what_hangs_is_looked_at() -> None:
+def test_a_hanging_process_is_inspected() -> None:
     holder = {
         "protocol": "tcp",
         "address": "127.0.0.1",
@@ -282,14 +282,14 @@ def test_what_hangs_is_looked_at() -> None:
     }
     stopped = {"/proc/632/stat": STAT.format("T")}
     probes = FakeProbes(answers={f"{BASE}/": "timeout"}, listening_ports=[holder], files=stopped)
-    facts = see("consul.agent", probes)
+    facts = read("consul.agent", probes)
     assert facts["http"] == "timeout"
     assert (facts["listener"]["state"], facts["listener"]["busy_percent"]) == ("T", 0)
 
 
 @dataclass
-class Guarded(FakeProbes):
-    """Consul with access rules: it answers to a token alone."""
+class ConsulWithAcls(FakeProbes):
+    """Consul with ACLs: it answers only requests that have a token."""
 
     def get(self, url: str, headers: Any = None, timeout_s: float = 0.4) -> Answer:
         if "/v1/" in url and "status" not in url and "X-Consul-Token" not in (headers or {}):
@@ -298,7 +298,7 @@ class Guarded(FakeProbes):
 
 
 @dataclass
-class Busy(Guarded):
+class Busy(ConsulWithAcls):
     """It is too slow for one of the requests for its first page."""
 
     pages_until_late: int = 0
@@ -323,7 +323,7 @@ def test_a_consul_that_was_slow_is_not_asked_without_a_token(pages_until_late: i
         f"{BASE}/v1/status/peers": ok([]),
     }
     files = {str(paths.CONSUL_TOKENS): TOKENS}
-    facts = see(
+    facts = read(
         "consul.agent", Busy(answers=answers, files=files, pages_until_late=pages_until_late)
     )
     assert set(facts["errors"].values()) <= {"timeout"}
@@ -337,10 +337,12 @@ def test_a_node_without_tokens_is_refused() -> None:
         f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
         f"{BASE}/v1/acl/token/self": ok({"Policies": [{"Name": "p"}], "SecretID": "s3cr3t"}),
     }
-    facts = see("consul.agent", Guarded(answers=answers))
+    facts = read("consul.agent", ConsulWithAcls(answers=answers))
     assert facts["errors"]["self"] == "403 Permission denied"
-    assert see("consul.led", Guarded(answers=answers))["token"] == "403 Permission denied"
-    facts = see("consul.led", Guarded(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS}))
+    assert read("consul.led", ConsulWithAcls(answers=answers))["token"] == "403 Permission denied"
+    facts = read(
+        "consul.led", ConsulWithAcls(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS})
+    )
     assert facts["token"] == ""
     assert "s3cr3t" not in json.dumps(facts)
 
@@ -366,7 +368,7 @@ def test_registrations_with_their_checks() -> None:
             ),
         }
     )
-    facts = see("consul.led", probes)
+    facts = read("consul.led", probes)
     assert facts["services"] == {"nodeagent:x": {"status": "critical", "output": "o"}}
     assert facts["nodes"] == [{"name": "s1", "cluster": "demo", "version": "0.1.0"}]
 
@@ -377,24 +379,24 @@ def test_the_record_of_the_clusters_swarm() -> None:
         f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
         f"{BASE}/v1/kv/nodeagent/demo/swarm/state?raw": ok('{"swarm_id": "abc"}'),
     }
-    guarded = Guarded(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS})
-    context = Context(guarded)
+    with_acls = ConsulWithAcls(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS})
+    context = Context(with_acls)
     context.__dict__["spec"] = make_spec()
     assert SOURCES["swarm.record"].read(context) == {"swarm_id": "abc"}
-    guarded.answers[f"{BASE}/v1/kv/docker/swarm/nodes?keys"] = ok(["docker/swarm/nodes/a:2376"])
-    guarded.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = "timeout"
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/nodes?keys"] = ok(["docker/swarm/nodes/a:2376"])
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = "timeout"
     assert SOURCES["swarm.record"].read(context) == {"swarm_id": "abc"}
-    guarded.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = Answer(404, {}, "")
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = Answer(404, {}, "")
     assert SOURCES["swarm.record"].read(context) == {
         "swarm_id": "abc",
         "registered": "a:2376",
         "primary": "",
     }
-    guarded.answers[f"{BASE}/v1/status/leader"] = ok("")
+    with_acls.answers[f"{BASE}/v1/status/leader"] = ok("")
     assert SOURCES["swarm.record"].read(context) == {}
 
 
-def test_unhealthy_servers_are_told_by_a_text() -> None:
+def test_unhealthy_servers_are_reported_as_text() -> None:
     server = {"Name": "s2", "Healthy": False, "Voter": True, "SerfStatus": "failed"}
     health = {"Healthy": False, "FailureTolerance": 0, "Servers": [server]}
     answers: dict[str, Answer | str] = {
@@ -411,13 +413,13 @@ def test_keys_and_tokens_are_not_shown() -> None:
         str(paths.CONSUL_CONFIG): json.dumps(config),
         str(paths.CONSUL_KEYS): '{"encrypt": "a-secret"}',
     }
-    facts = see("consul.files", FakeProbes(files=files))
+    facts = read("consul.files", FakeProbes(files=files))
     assert facts["config"] == {"problem": ""}
     assert "a-secret" not in json.dumps(facts)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "problem"),
     [
         (None, "is not there"),
         ("", "is not JSON: "),
@@ -425,14 +427,14 @@ def test_keys_and_tokens_are_not_shown() -> None:
         ("[]", "is not a JSON object"),
     ],
 )
-def test_files_that_are_not_as_they_should_be(text: str | None, words: str) -> None:
+def test_files_that_are_not_as_they_should_be(text: str | None, problem: str) -> None:
     files = {} if text is None else {str(paths.CONSUL_CONFIG): text}
-    assert words in see("consul.files", FakeProbes(files=files))["config"]["problem"]
+    assert problem in read("consul.files", FakeProbes(files=files))["config"]["problem"]
 
 
 def test_dns_is_asked_where_the_configuration_has_it() -> None:
     config = {"addresses": {"dns": "169.254.53.53"}, "ports": {"dns": 53}}
-    facts = see(
+    facts = read(
         "consul.dns",
         FakeProbes(
             files={str(paths.CONSUL_CONFIG): json.dumps(config)},
@@ -445,4 +447,4 @@ def test_dns_is_asked_where_the_configuration_has_it() -> None:
 
 def test_systemd_is_asked_again_after_consul_has_refused() -> None:
     probes = FakeProbes(commands={("systemctl", "show", "--value"): "998000000\n"})
-    assert see("consul.agent", probes)["unit_age_s"] == 2.0
+    assert read("consul.agent", probes)["unit_age_s"] == 2.0

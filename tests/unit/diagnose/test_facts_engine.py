@@ -77,7 +77,7 @@ def read(name: str, probes: FakeProbes, state: str = "active") -> Any:
         ("debug", "syntax", 1, 1),
     ],
 )
-def test_where_a_file_ends_to_be_json(text: str, kind: str, line: int, column: int) -> None:
+def test_where_a_file_stops_being_json(text: str, kind: str, line: int, column: int) -> None:
     problem = decoded(text)["problem"]
     assert problem is not None
     assert (problem["kind"], problem["line"], problem["column"]) == (kind, line, column)
@@ -229,7 +229,7 @@ def test_the_socket() -> None:
     assert read("engine.socket", probes)["by"] == "Docker/26.1.5 (linux)"
 
 
-def test_info_in_few_words() -> None:
+def test_the_summary_of_info() -> None:
     info = {"ServerVersion": "26.1.5", "Warnings": None}
     probes = FakeProbes()
     probes.answers[f"{SOCKET}/info"] = Answer(200, {}, info)
@@ -250,7 +250,7 @@ def test_its_proxies_are_tried_and_no_passwords_kept() -> None:
     assert proxies == {"10.0.0.5:3128": "connected", "proxy.test:443": "refused"}
 
 
-def test_its_own_words_since_its_last_start() -> None:
+def test_its_log_since_its_last_start() -> None:
     probes = FakeProbes()
     probes.commands[("journalctl",)] = "\n".join(
         (
@@ -268,13 +268,13 @@ def test_its_own_words_since_its_last_start() -> None:
 
 
 def test_containers_that_end_again_and_again() -> None:
-    rows = [
+    listed = [
         {"Id": "a1", "State": "restarting", "Status": "Restarting (7) 3 seconds ago"},
         {"Id": "b2", "State": "running", "Status": "Up 3 days"},
     ]
     about = {"Name": "/web", "RestartCount": 9, "State": {"Error": "", "ExitCode": 7}}
     probes = FakeProbes()
-    probes.answers[f"{SOCKET}/containers/json?all=1"] = Answer(200, {}, rows)
+    probes.answers[f"{SOCKET}/containers/json?all=1"] = Answer(200, {}, listed)
     probes.answers[f"{SOCKET}/containers/a1/json"] = Answer(200, {}, about)
     assert read("engine.loops", probes) == [
         {"name": "web", "restarts": 9, "error": "", "status": 7, "is_killed": False}
@@ -282,26 +282,26 @@ def test_containers_that_end_again_and_again() -> None:
 
 
 def test_ports_that_are_kept_for_no_container() -> None:
-    rows = [{"Ports": [{"PrivatePort": 80, "PublicPort": 80, "Type": "tcp"}]}, {"Ports": []}]
+    listed = [{"Ports": [{"PrivatePort": 80, "PublicPort": 80, "Type": "tcp"}]}, {"Ports": []}]
     line = " 90 /usr/sbin/docker-proxy -proto {} -host-ip {} -host-port {} -container-ip 172.18.0.3"
     proxies = [("tcp", "0.0.0.0", 80), ("tcp", "::", 80), ("udp", "::", 80), ("tcp", "::", 8080)]
     lines = [" 95 /usr/sbin/dockerd -H fd://", *(line.format(*proxy) for proxy in proxies)]
     probes = FakeProbes(commands={("ps",): "\n".join(lines)})
-    probes.answers[f"{SOCKET}/containers/json"] = Answer(200, {}, rows)
+    probes.answers[f"{SOCKET}/containers/json"] = Answer(200, {}, listed)
     assert read("engine.ports", probes) == {"80/udp": 90, "8080/tcp": 90}
 
 
 def test_big_logs_have_the_name_of_their_container() -> None:
-    place = "/var/lib/docker/containers/a1"
-    probes = FakeProbes(files={f"{place}/config.v2.json": '{"Name": "/web"}'})
-    probes.stats[f"{place}/a1-json.log"] = Stat(0o640, 0, 2 << 30, 1.0)
+    directory = "/var/lib/docker/containers/a1"
+    probes = FakeProbes(files={f"{directory}/config.v2.json": '{"Name": "/web"}'})
+    probes.stats[f"{directory}/a1-json.log"] = Stat(0o640, 0, 2 << 30, 1.0)
     probes.stats["/var/lib/docker/containers/b2/b2-json.log"] = Stat(0o640, 0, 5, 1.0)
     assert [(log["name"], log["size_bytes"]) for log in read("engine.logs", probes)] == [
         ("web", 2 << 30)
     ]
 
 
-def test_the_ways_into_the_chains() -> None:
+def test_the_jumps_into_the_chains() -> None:
     probes = FakeProbes(commands={("iptables-save",): SAVED})
     assert read("engine.firewall", probes) == {
         "chains": ["filter DOCKER", "filter DOCKER-USER", "nat DOCKER"],
@@ -321,7 +321,7 @@ def test_the_ways_into_the_chains() -> None:
         ("iptables v1.8.11 (nf_tables)", "iptables-legacy-save", "nft", "legacy"),
     ],
 )
-def test_rules_where_iptables_does_not_look(version: str, save: str, shown: str, name: str) -> None:
+def test_rules_that_iptables_does_not_show(version: str, save: str, shown: str, name: str) -> None:
     probes = FakeProbes(commands={("iptables", "--version"): version, (save,): SAVED})
     rules = {"shown": shown, "name": name, "chains": 3, "drops": True}
     assert read("engine.firewall.other", probes) == rules
@@ -332,10 +332,10 @@ def test_rules_where_iptables_does_not_look(version: str, save: str, shown: str,
 
 def test_bridges_that_networks_need() -> None:
     named = {"com.docker.network.bridge.name": "docker0"}
-    rows = [{"Name": "bridge", "Options": named}, {"Name": "app", "Id": "0123456789abcdef"}]
+    listed = [{"Name": "bridge", "Options": named}, {"Name": "app", "Id": "0123456789abcdef"}]
     probes = FakeProbes()
     url = f"{SOCKET}/networks?filters=%7B%22driver%22:%5B%22bridge%22%5D%7D"
-    probes.answers[url] = Answer(200, {}, rows)
+    probes.answers[url] = Answer(200, {}, listed)
     bridges = read("engine.bridges", probes)
     assert [network["bridge"] for network in bridges["networks"]] == ["docker0", "br-0123456789ab"]
 

@@ -108,7 +108,7 @@ def test_the_data_root_is_the_engines_and_big_logs_are_named_where_it_is_short()
         pytest.param('[plugins]\n  root = "/x"\n', "/var/lib/containerd", id="a-plugins-own"),
     ],
 )
-def test_the_disk_of_containerds_images_is_looked_at(config: str, root: str) -> None:
+def test_the_disk_of_containerds_images_is_inspected(config: str, root: str) -> None:
     probes = FakeProbes(
         files={"/etc/containerd/config.toml": config},
         file_systems={"/": Space(9 * GIB, 8 * GIB, 1, 1), root: Space(8 * GIB, 0, 1, 1)},
@@ -176,7 +176,9 @@ def test_the_time_is_bounded_by_files_certificates_and_the_metadata_service() ->
         files={pem: "PEM"},
         stats={"/run/nodeagent/status.json": Stat(0o644, 0, 1, 1.7e9 + 500)},
         parsed_certificates={"PEM": [{"not_before": 5.0, "not_after": 6.0, "subject": "CN=x"}]},
-        answers={host_facts.METADATA: Answer(200, {"date": "Tue, 14 Nov 2023 22:14:20 GMT"}, "")},
+        answers={
+            host_facts.METADATA_URL: Answer(200, {"date": "Tue, 14 Nov 2023 22:14:20 GMT"}, "")
+        },
     )
     found = read("host.clock", probes)
     assert found["newest"] == [1.7e9 + 500, "/run/nodeagent/status.json"]
@@ -213,7 +215,7 @@ def test_what_the_kernel_lacks_is_left_out() -> None:
     assert read("host.settings", FakeProbes(files=files)) == {"ip_forward": 0, "tasks": 850}
 
 
-def test_routes_are_the_kernels_words_in_dotted_form() -> None:
+def test_routes_are_converted_to_dotted_form() -> None:
     probes = FakeProbes(
         files={"/proc/net/route": ROUTES},
         commands={("systemctl", "show"): "Id=docker.service\nActiveState=inactive\n"},
@@ -231,7 +233,7 @@ def test_routes_are_the_kernels_words_in_dotted_form() -> None:
 def test_members_that_consul_saw_last_are_asked_while_it_is_down() -> None:
     probes = FakeProbes(
         files={
-            str(network_facts.SNAPSHOT): "alive: a 10.10.6.21:8301\nalive: b 10.10.6.22:8301\n"
+            str(network_facts.SERF_SNAPSHOT): "alive: a 10.10.6.21:8301\nalive: b 10.10.6.22:8301\n"
             "clock: 9\nnot-alive: b\n",
             "/proc/net/arp": ARP,
         },
@@ -249,7 +251,7 @@ def test_the_running_consul_knows_more_than_its_file() -> None:
     member = {"Name": "b", "Addr": "10.10.6.22", "Status": 1, "Tags": {}}
     failed = {"Name": "c", "Addr": "10.10.6.23", "Status": 4, "Tags": {}}
     probes = FakeProbes(
-        files={str(network_facts.SNAPSHOT): "alive: b 10.10.6.22:8301\nnot-alive: b\n"},
+        files={str(network_facts.SERF_SNAPSHOT): "alive: b 10.10.6.22:8301\nnot-alive: b\n"},
         answers={
             "http://127.0.0.1:8500/": Answer(200, {}, "Consul Agent"),
             "http://127.0.0.1:8500/v1/agent/members": Answer(200, {}, [member, failed]),
@@ -263,27 +265,27 @@ def test_the_running_consul_knows_more_than_its_file() -> None:
 
 
 def test_the_unit_of_a_listener_is_in_its_cgroup() -> None:
-    row = {"protocol": "tcp", "address": "0.0.0.0", "port": 8500, "pid": 9, "program": "nginx"}
+    listener = {"protocol": "tcp", "address": "0.0.0.0", "port": 8500, "pid": 9, "program": "nginx"}
     probes = FakeProbes(
         files={"/proc/9/cgroup": "0::/system.slice/nginx.service\n"},
-        listening_ports=[row, {**row, "port": 80}],
+        listening_ports=[listener, {**listener, "port": 80}],
     )
-    assert read("net.ports", probes) == [{**row, "unit": "nginx.service"}]
+    assert read("net.ports", probes) == [{**listener, "unit": "nginx.service"}]
 
 
 def test_a_time_service_is_known_by_its_port() -> None:
-    row = {"protocol": "udp", "address": "0.0.0.0", "port": 123, "pid": 0, "program": "ntpd"}
+    listener = {"protocol": "udp", "address": "0.0.0.0", "port": 123, "pid": 0, "program": "ntpd"}
     facts = {
         **{"clock": {"is_synced": False, "uptime_s": 5000.0}, "units": {}},
         **{"host.kernel": {"is_container": False}, "net.ports": []},
     }
     [check] = diagnose.named("host.clock.sync")
     assert list(check.judge(Facts(facts, {})))
-    facts["net.ports"] = read("net.ports", FakeProbes(listening_ports=[row]))
+    facts["net.ports"] = read("net.ports", FakeProbes(listening_ports=[listener]))
     assert not list(check.judge(Facts(facts, {})))
 
 
-def test_a_dangling_resolv_conf_is_told_from_a_missing_one() -> None:
+def test_a_dangling_resolv_conf_is_distinguished_from_a_missing_one() -> None:
     assert read("net.dns", FakeProbes())["is_dangling"] is False
     found = read("net.dns", FakeProbes(files={"/etc/resolv.conf": "nameserver 10.10.0.1\n"}))
     assert (found["servers"], found["answers"]) == (["10.10.0.1"], {"10.10.0.1": "answers"})
@@ -306,7 +308,7 @@ def test_a_packet_finds_its_way_through_ufw(packet: Packet, is_dropped: bool) ->
 
 
 @pytest.mark.parametrize(("match", "is_dropped"), [("--syn", True), ("! --syn", False)])
-def test_a_rule_about_connections_that_begin_is_told_from_its_opposite(
+def test_a_rule_about_connections_that_begin_is_distinguished_from_its_opposite(
     match: str, is_dropped: bool
 ) -> None:
     rules = f":INPUT ACCEPT [0:0]\n-A INPUT -p tcp {match} -j DROP\n"
@@ -360,10 +362,10 @@ def test_a_packet_has_to_pass_the_legacy_tables_too(
 
 def nft(chain: str, *expressions: dict[str, Any], **values: str) -> dict[str, Any]:
     """A rule of firewalld's; a chain of its own with `values`."""
-    place = {"family": "inet", "table": "firewalld"}
+    table = {"family": "inet", "table": "firewalld"}
     if values:
-        return {"chain": {**place, "name": chain, "type": "filter", **values}}
-    return {"rule": {**place, "chain": chain, "expr": list(expressions)}}
+        return {"chain": {**table, "name": chain, "type": "filter", **values}}
+    return {"rule": {**table, "chain": chain, "expr": list(expressions)}}
 
 
 def match(kind: str, key: str, right: Any, op: str = "==") -> dict[str, Any]:

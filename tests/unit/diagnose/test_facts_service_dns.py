@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.service_dns import _MEANT_TO_RUN, UNKNOWN_TASKS
+from nodeagent.diagnose.facts.service_dns import _DESIRED_RUNNING, UNKNOWN_TASKS
 from nodeagent.diagnose.facts.swarm import ENGINE
 from nodeagent.machine.probe_protocol import Answer
 from tests.unit.diagnose.probes import FakeProbes
@@ -24,11 +24,11 @@ def unknown(
     listed: str = "10.0.1.9",
     age_s: float = 600,
     node_state: str = "ready",
-    space: str = f"1-{NETWORK[:10]}",
+    namespace: str = f"1-{NETWORK[:10]}",
     is_manager: bool = True,
 ) -> Any:
     probes = FakeProbes(
-        files={str(paths.SWARM_MODE): "native\n", f"/run/docker/netns/{space}": ""},
+        files={str(paths.SWARM_MODE): "native\n", f"/run/docker/netns/{namespace}": ""},
         commands={("systemctl", "show", "-p"): "Id=docker.service\nActiveState=active"},
     )
     began = time.strftime("%Y-%m-%dT%H:%M:%S.1Z", time.gmtime(probes.clock()["now"] - age_s))
@@ -44,7 +44,7 @@ def unknown(
         "/info": {"Swarm": {**INFO, "ControlAvailable": is_manager}},
         "/nodes": [{**NODE, "Status": {"State": node_state}}],
         "/services": [{"ID": "s", "Spec": {"Name": "db"}}],
-        f"/tasks?filters={_MEANT_TO_RUN}": [task],
+        f"/tasks?filters={_DESIRED_RUNNING}": [task],
         f"/networks/{NETWORK}?verbose=true": {
             "Services": {"any": {"Tasks": [{"EndpointIP": listed}]}}
         },
@@ -66,7 +66,7 @@ def test_a_task_that_runs_and_is_not_listed() -> None:
         {"version": "28.5.2"},
         {"age_s": 5},
         {"node_state": "down"},
-        {"space": "1-another000"},
+        {"namespace": "1-another000"},
         {"is_manager": False},
     ],
     ids=str,

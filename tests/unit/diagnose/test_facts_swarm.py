@@ -26,7 +26,7 @@ NODE = {
 }
 
 
-def test_a_manager_tells_of_its_nodes_what_the_checks_are_tried_on() -> None:
+def test_a_manager_reports_the_node_fields_that_the_checks_are_tested_with() -> None:
     """A check once needed a field that only the recorded facts had, and crashed on machines."""
     probes = FakeProbes(
         commands={("systemctl", "show", "-p"): "Id=docker.service\nActiveState=active"}

@@ -1,4 +1,4 @@
-"""What is made of systemd's, cloud-init's and the agent's own words about a node."""
+"""The facts that are made from what systemd, cloud-init and the agent report about a node."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_what_a_node_on_its_way_waits_for(state: str, awaited: str) -> None:
     assert progress(status) == {"is_coming_up": True, "waits_for": awaited}
 
 
-def test_only_the_last_run_of_a_unit_tells_why_it_ended() -> None:
+def test_only_the_last_run_of_a_unit_shows_why_it_ended() -> None:
     failed = {**RUNS, "ActiveState": "failed", "InvocationID": "abc"}
     never_run = {**failed, "InvocationID": ""}
     commands = shown(docker=failed, containerd=never_run)

@@ -1,4 +1,4 @@
-"""The files of a picture, by the real find(1) and sha256sum(1) in a directory of the test's."""
+"""The files of a snapshot, by the real find(1) and sha256sum(1) in a directory of the test's."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.diagnose.baseline import capture_files
-from nodeagent.diagnose.baseline.snapshots import Items, View, compare
+from nodeagent.diagnose.baseline.snapshots import CaptureContext, Items, compare
 from nodeagent.machine.adapters.probes import LocalProbes
 
 
@@ -18,17 +18,19 @@ def apt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "apt"
 
 
-def take(apt: Path, earlier: Items | None = None) -> Items:
+def capture_items(apt: Path, previous: Items | None = None) -> Items:
     probes = LocalProbes()
     probes.patience = 30
-    view = View(
+    capture = CaptureContext(
         probes=probes,
         data_root=str(apt / "none"),
         running_units=frozenset(),
-        earlier={"file": earlier or {}},
+        previous={"file": previous or {}},
     )
     return {
-        path: item for path, item in capture_files.files(view).items() if path.startswith(f"{apt}/")
+        path: item
+        for path, item in capture_files.files(capture).items()
+        if path.startswith(f"{apt}/")
     }
 
 
@@ -49,17 +51,17 @@ def test_which_text_is_kept(apt: Path, content: bytes, mode: int, is_kept: bool)
     file = apt / "a name\nwith all"
     file.write_bytes(content)
     file.chmod(mode)
-    assert take(apt)[str(file)].more == (content.decode() if is_kept else "")
+    assert capture_items(apt)[str(file)].more == (content.decode() if is_kept else "")
 
 
 def test_a_file_that_is_written_again_as_it_was_has_not_changed(apt: Path) -> None:
     for name in ("same", "other"):
         (apt / name).write_text("one")
     (apt / "link").symlink_to("same")
-    before = take(apt)
+    before = capture_items(apt)
     (apt / "link").unlink()
     (apt / "link").symlink_to("other")
     (apt / "same").write_text("one")
     (apt / "other").write_text("two")
-    differences = compare({"file": before}, {"file": take(apt, before)})
+    differences = compare({"file": before}, {"file": capture_items(apt, before)})
     assert [Path(each.name).name for each in differences] == ["link", "other"]

@@ -1,4 +1,4 @@
-"""When a picture counts as well, and what nodes tell each other of theirs; in the simulation."""
+"""When a snapshot counts as healthy, and what nodes publish of theirs; in the simulation."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.commands.changes import point_in_time
+from nodeagent.commands.changes import parse_time
 from nodeagent.diagnose.baseline import record_baseline
-from nodeagent.diagnose.baseline.peer_baseline import Sketch
-from nodeagent.diagnose.baseline.revert_file import put_back
-from nodeagent.diagnose.baseline.snapshot_history import Album
-from nodeagent.diagnose.baseline.snapshots import Item, Picture
+from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline.revert_file import revert_file
+from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
+from nodeagent.diagnose.baseline.snapshots import Item, Snapshot
 from nodeagent.diagnose.facts import Comparison, Context, baseline_diff
 from nodeagent.diagnose.findings import Check, Result, Status, Verdict
 from nodeagent.errors import RefusedError, UsageError
@@ -35,38 +35,38 @@ KEYS = Keys("nodeagent/demo/")
 
 @dataclass
 class Node:
-    """A machine of the simulation; the test says what its picture shows, and how it is judged."""
+    """A machine of the simulation; the test says what its snapshot shows, and its verdict."""
 
     machine: Machine
     monkeypatch: pytest.MonkeyPatch
-    picture: Picture = field(default_factory=lambda: {"iptables": {}})
+    snapshot: Snapshot = field(default_factory=lambda: {"iptables": {}})
 
     def context(self, **comparison: Any) -> Context:
         kept = self.machine.files.read(paths.SNAPSHOTS) or ""
         probes = FakeProbes(files={str(paths.SNAPSHOTS): kept}, machine_name=self.name)
         context = Context(probes, comparison=Comparison(**comparison))
         context.__dict__.update(spec=self.machine.spec, load_spec=lambda: self.machine.spec)
-        self.monkeypatch.setattr(baseline_diff, "take", lambda _view: self.picture)
+        self.monkeypatch.setattr(baseline_diff, "take_snapshot", lambda _view: self.snapshot)
         return context
 
-    def keep(self, status: Status = "ok", layer: str = "use") -> bool:
+    def record(self, status: Status = "ok", layer: str = "use") -> bool:
         """Return whether the checks were run."""
         verdict = Verdict((Result(Check("a.b", layer, "", lambda _: ()), status),))
-        self.monkeypatch.setattr(record_baseline, "_judge", lambda _: (verdict, ("a trial",)))
+        self.monkeypatch.setattr(record_baseline, "_run_checks", lambda _: (verdict, ("a probe",)))
         self.machine.host.clock.wait(60)
-        return record_baseline.remember(self.context(), self.machine.host) is not None
+        return record_baseline.record_snapshot(self.context(), self.machine.host) is not None
 
     def add_rule(self, port: int) -> None:
         rule = f"iptables -t filter -A INPUT --dport {port} -j DROP"
-        self.picture = {"iptables": {**self.picture["iptables"], rule: Item()}}
+        self.snapshot = {"iptables": {**self.snapshot["iptables"], rule: Item()}}
 
     @property
     def name(self) -> str:
         return self.machine.host.network.hostname()
 
     @property
-    def album(self) -> Album:
-        return Album.parse(self.machine.files.read(paths.SNAPSHOTS))
+    def history(self) -> SnapshotHistory:
+        return SnapshotHistory.parse(self.machine.files.read(paths.SNAPSHOTS))
 
 
 @pytest.fixture
@@ -86,15 +86,15 @@ def worker(world: World, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 
 def test_the_checks_run_when_something_has_changed_and_once_a_day(worker: Node) -> None:
-    assert [worker.keep(), worker.keep()] == [True, False]
+    assert [worker.record(), worker.record()] == [True, False]
     worker.add_rule(1)
-    assert [worker.keep(), worker.keep()] == [True, False]
+    assert [worker.record(), worker.record()] == [True, False]
     worker.machine.host.clock.wait(record_baseline.DAY_S)
-    assert worker.keep()
+    assert worker.record()
 
 
 @pytest.mark.parametrize(
-    ("status", "layer", "is_well"),
+    ("status", "layer", "is_healthy"),
     [
         ("warn", "host", True),
         ("info", "use", True),
@@ -105,50 +105,58 @@ def test_the_checks_run_when_something_has_changed_and_once_a_day(worker: Node) 
         ("converging", "consul", False),
     ],
 )
-def test_what_is_well(worker: Node, status: Status, layer: str, is_well: bool) -> None:
-    worker.keep()
-    first = worker.picture
+def test_what_counts_as_healthy(worker: Node, status: Status, layer: str, is_healthy: bool) -> None:
+    worker.record()
+    first = worker.snapshot
     worker.add_rule(1)
-    worker.keep(status, layer)
-    assert worker.album.latest == worker.picture
-    assert worker.album.as_of(worker.album.well_at) == (worker.picture if is_well else first)
-    assert worker.keep() is not is_well, "it may have got well by itself"
+    worker.record(status, layer)
+    assert worker.history.latest == worker.snapshot
+    assert worker.history.as_of(worker.history.healthy_at) == (
+        worker.snapshot if is_healthy else first
+    )
+    assert worker.record() is not is_healthy, "it may have recovered by itself"
 
 
-def test_a_server_passes_a_sketch_on_under_the_name_of_who_offered_it(
+def test_a_server_forwards_a_digest_under_the_name_of_the_worker_that_offered_it(
     world: World, server: Node, worker: Node
 ) -> None:
-    worker.keep("fail")
+    worker.record("fail")
     assert KEYS.offered_sketch(worker.name) not in world.kv
-    worker.keep()
+    worker.record()
     assert KEYS.offered_sketch(worker.name) in world.kv
-    lie = Sketch("server1", 4e9, worker.picture, ()).dump()
+    lie = BaselineDigest("server1", 4e9, worker.snapshot, ()).dump()
     worker.machine.host.consul.transact(Op("set", KEYS.offered_sketch(worker.name), lie))
-    server.keep()
-    passed_on = Sketch.parse(world.kv[KEYS.sketch("worker")].value)
-    assert passed_on == Sketch(worker.name, server.machine.host.clock.now(), worker.picture, ())
-    worker.keep()
+    server.record()
+    forwarded = BaselineDigest.parse(world.kv[KEYS.sketch("worker")].value)
+    assert forwarded == BaselineDigest(
+        worker.name, server.machine.host.clock.now(), worker.snapshot, ()
+    )
+    worker.record()
     assert KEYS.offered_sketch(worker.name) not in world.kv
-    assert Sketch.parse(world.kv[KEYS.sketch("server")].value)
+    assert BaselineDigest.parse(world.kv[KEYS.sketch("server")].value)
 
 
 def test_the_lists_of_changes(server: Node, worker: Node) -> None:
     for port in range(15):
         worker.add_rule(port)
-        worker.keep("ok" if port < 13 else "fail")
+        worker.record("ok" if port < 13 else "fail")
     worker.add_rule(99)
-    here = change_list.of_this_node(worker.context(), None)
+    here = change_list.local_changes(worker.context(), None)
     assert [row["at"] > 0 for row in here["changes"]] == [True, True, False]
-    assert len(change_list.of_this_node(worker.context(), 1.0)["changes"]) == 15
-    [told] = change_list.of_cluster(server.context(), server.machine.host, None)
-    assert (told["node"], len(told["changes"]), told["left_out"]) == (worker.name, 12, 2)
-    listed = {"schema_version": 1, "nodes": [here, told]}
+    assert len(change_list.local_changes(worker.context(), 1.0)["changes"]) == 15
+    [published] = change_list.cluster_changes(server.context(), server.machine.host, None)
+    assert (published["node"], len(published["changes"]), published["left_out"]) == (
+        worker.name,
+        12,
+        2,
+    )
+    listed = {"schema_version": 1, "nodes": [here, published]}
     jsonschema.validate(listed, json.loads(SCHEMA.read_text("utf-8")))
-    lines = list(change_list.lines([here]))
-    assert lines[0].startswith(f"{worker.name}: 3 changes since it was last seen well, 20")
+    lines = list(change_list.format_lines([here]))
+    assert lines[0].startswith(f"{worker.name}: 3 changes since it was last seen healthy, 20")
     assert lines[3].strip() == "firewall: iptables -t filter -A INPUT --dport 99 -j DROP is new"
     with pytest.raises(UsageError, match="only a server"):
-        change_list.of_cluster(worker.context(), worker.machine.host, None)
+        change_list.cluster_changes(worker.context(), worker.machine.host, None)
 
 
 def test_a_file_whose_text_was_not_kept_is_left_alone(worker: Node) -> None:
@@ -156,15 +164,15 @@ def test_a_file_whose_text_was_not_kept_is_left_alone(worker: Node) -> None:
     worker.machine.files.write(path, "now", 0o600)
     then, now = ({"file": {str(path): Item(f"600 0:0 {digest}")}} for digest in ("0a", "0b"))
     with pytest.raises(RefusedError, match="restore it from a backup"):
-        put_back(worker.machine.host, path, then, now)
-    with pytest.raises(RefusedError, match="in no picture"):
-        put_back(worker.machine.host, path, {"file": {}}, {"file": {}})
+        revert_file(worker.machine.host, path, then, now)
+    with pytest.raises(RefusedError, match="in no snapshot"):
+        revert_file(worker.machine.host, path, {"file": {}}, {"file": {}})
     assert worker.machine.files.read(path) == "now"
 
 
 def test_times_as_people_type_them() -> None:
     forms = ("@1798135200", "2026-12-24 18:00", "2026-12-24 18:00:00 UTC", "2026-12-24T19:00+01:00")
-    assert set(map(point_in_time, forms)) == {1798135200.0}
-    assert point_in_time("90m") - point_in_time("3d") == pytest.approx(70.5 * 3600, abs=60)
+    assert set(map(parse_time, forms)) == {1798135200.0}
+    assert parse_time("90m") - parse_time("3d") == pytest.approx(70.5 * 3600, abs=60)
     with pytest.raises(argparse.ArgumentTypeError, match="a span such as"):
-        point_in_time("tuesday")
+        parse_time("tuesday")
