@@ -1,4 +1,4 @@
-"""What makes a machine a node, step by step; `agent/step_order.py` has the order.
+"""The steps that make a machine a node; `agent/step_order.py` has their order.
 
-Nothing is imported here: the verbs that run before the agent need a few steps, not all.
+Nothing is imported here, because the verbs that run before the agent need only a few steps.
 """

@@ -1,1 +1,1 @@
-"""What only a classic Swarm needs: a port with TLS for each Engine, and Swarm in containers."""
+"""The steps that only a classic Swarm needs: each Engine's TLS port, and Swarm's containers."""

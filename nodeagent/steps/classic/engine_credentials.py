@@ -1,14 +1,14 @@
-"""The step `signing`: each Engine of a classic Swarm has a token in Consul and a certificate.
+"""The step `signing`: gives each Engine of a classic Swarm a Consul token and a certificate.
 
-The Engine's port shows the certificate, and with the token the Engine keeps its networks in Consul.
-A server puts its own token there and issues its own certificate (port.py). A worker makes a key and
-writes a request to Consul's KV, where it alone can write, with the secret of its token sealed for
-the servers. Any server compares the name and the address with Consul's members, makes the token and
-signs.
+The Engine's port presents the certificate, and the Engine uses the token to store its networks in
+Consul. A server creates its own token and issues its own certificate (engine_port.py). A worker
+generates a key and writes a request to a KV key that only it can write, with the secret of its
+token sealed for the servers. Any server compares the name and the address with Consul's members,
+creates the token and signs the certificate.
 
-One step serves both roles: `_get_signed` is a worker's part, `_serve` a server's. Once this node's
-token is known to be in Consul, the step writes paths.STORE_READY, for which the step `engine`
-waits.
+One step serves both roles: `_diff_as_worker` is a worker's part, and `_diff_as_server` a server's.
+Once this node's token is known to exist in Consul, the step writes paths.STORE_READY, for which the
+step `engine` waits.
 """
 
 from __future__ import annotations
@@ -44,42 +44,42 @@ from nodeagent.spec.secrets import (
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.worker_requests import EngineRequest, request_id
 from nodeagent.steps.classic import engine_port
-from nodeagent.steps.classic.engine_port import Identity, SignedCertificate
+from nodeagent.steps.classic.engine_port import PortIdentity, SignedCertificate
 from nodeagent.steps.consul import acl
 from nodeagent.steps.consul.acl import Tokens
-from nodeagent.steps.consul.secret_files import LoadedSecrets, block_until_valid, read
+from nodeagent.steps.consul.secret_files import LoadedSecrets, block_until_valid, read_node_secrets
 from nodeagent.steps.node.identity import NODE_NAME
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm import mode
 
 
 @dataclass(frozen=True)
-class WorkerPart:
+class WorkerSigningState:
     """A worker's key and requests, on its disk and in Consul.
 
     The key never leaves the worker. A new one is made for each certificate.
     """
 
-    request: str  # to a CA, in PEM: the one that is open, or else the one that was answered last
-    key: str = field(repr=False)  # for which that request is
+    request: str  # the signing request, in PEM: the open one, or else the last one answered
+    key: str = field(repr=False)  # the private key of that request
     signed: str | None = field(repr=False)  # the text of ENGINE_SIGNED
-    in_consul: EngineRequest | None  # None where Consul has none, or another than `request`
-    answer: SignedCertificate | None  # the certificate in `in_consul`, if it is of any use
+    request_in_consul: EngineRequest | None  # None if it is missing, or differs from `request`
+    answer: SignedCertificate | None  # the certificate in the request in Consul, if it is usable
 
 
 @dataclass(frozen=True)
-class ReceivedRequest:
+class ReceivedEngineRequest:
     """A worker's request in Consul, as a server finds it."""
 
     node: str
     key: str
-    index: int  # of the entry, with which it is answered by compare-and-set
+    index: int  # of the KV entry, for the check-and-set that answers it
     content: EngineRequest
     token_accessor: str  # of the token that it asks for
     has_token: bool  # that token is in Consul
-    # Looked at only as long as it is not answered:
-    token: Secret | None = None  # what was sealed; None if it was for another cluster's servers
-    is_proven: bool = False  # it is signed with the key that it is for
+    # Set only while the request is unanswered:
+    token: Secret | None = None  # None if it was sealed for another cluster's servers
+    has_valid_signature: bool = False  # the request is signed with the key that it is for
 
     @property
     def is_answered(self) -> bool:
@@ -87,10 +87,10 @@ class ReceivedRequest:
 
 
 @dataclass(frozen=True)
-class ServerPart:
+class ServerSigningState:
     """What a server needs to know to answer workers' requests."""
 
-    requests: tuple[ReceivedRequest, ...]
+    requests: tuple[ReceivedEngineRequest, ...]
     tokens: Tokens  # all of Consul's
     members: tuple[Member, ...]
     policies: Mapping[str, str]  # the digest by name
@@ -99,15 +99,15 @@ class ServerPart:
 
 @dataclass(frozen=True)
 class SigningState:
-    """What both roles know, and the part of this node's role."""
+    """The state that both roles share, and the part for this node's role."""
 
-    identity: Identity
+    identity: PortIdentity
     loaded: LoadedSecrets
     engine_secret: Secret  # from which the token of this node's Engine derives
     entries: Entries  # below the cluster's prefix
-    is_ready: bool  # paths.STORE_READY is there
-    is_to_follow: bool  # the cluster's Swarm is native, and this node may be in that
-    part: WorkerPart | ServerPart
+    has_ready_marker: bool  # paths.STORE_READY exists
+    must_switch_to_native: bool  # the cluster's Swarm is native, and this node can join it
+    part: WorkerSigningState | ServerSigningState
 
     @property
     def node(self) -> str:
@@ -119,17 +119,18 @@ class SigningState:
 
 
 def observe(spec: NodeSpec, host: Host) -> SigningState | None:
-    """Read Consul's entries, and what this role needs beside them; None in a native Swarm."""
+    """Read Consul's KV entries, and what else this role needs; None in a native Swarm."""
     chosen = mode.decide(spec, host)
     if not chosen.is_classic:
         return None
-    loaded, own_tokens = read(spec, host)
-    identity = engine_port.node_identity(spec, host, loaded)
+    loaded, own_tokens = read_node_secrets(spec, host)
+    identity = engine_port.port_identity(spec, host, loaded)
     secret = engine_secret(own_tokens)
-    part: WorkerPart | ServerPart
+    part: WorkerSigningState | ServerSigningState
     if isinstance(loaded.secrets, ServerSecrets):
-        # Tokens before requests: a token without a request is deleted. In the other order, one that
-        # was asked for and made between the two reads would seem to have none.
+        # Tokens are read before requests, because a token without a request is deleted. In the
+        # other order, a token that was requested and created between the two reads would seem to
+        # have none.
         tokens = host.consul.tokens()
         entries = host.consul.get(spec.key_prefix)
         part = _observe_as_server(spec, host, loaded.secrets, tokens, entries)
@@ -144,33 +145,35 @@ def observe(spec: NodeSpec, host: Host) -> SigningState | None:
         loaded,
         secret,
         entries,
-        is_ready=host.files.exists(paths.STORE_READY),
-        is_to_follow=mode.is_to_follow(spec, chosen, agreed.value),
+        has_ready_marker=host.files.exists(paths.STORE_READY),
+        must_switch_to_native=mode.is_to_follow(spec, chosen, agreed.value),
         part=part,
     )
 
 
 def _observe_as_worker(
-    spec: NodeSpec, host: Host, identity: Identity, token: Secret, entries: Entries
-) -> WorkerPart:
-    """Read this worker's request from its disk and from Consul, with the answer that it has."""
+    spec: NodeSpec, host: Host, identity: PortIdentity, token: Secret, entries: Entries
+) -> WorkerSigningState:
+    """Read this worker's request from its disk and from Consul, with the answer if there is one."""
     request_and_key = host.files.read(paths.ENGINE_REQUEST) or ""
     request = "".join(parts(request_and_key, "CERTIFICATE REQUEST"))
     key = "".join(parts(request_and_key, "PRIVATE KEY"))
 
     entry_key = Keys(spec.key_prefix).engine_request(identity.hostname)
     entry = entries.get(entry_key, ABSENT)
-    in_consul = EngineRequest.parse(entry.value)
-    if in_consul is not None:
-        is_same = in_consul.id == request_id(token) and in_consul.request == request
+    request_in_consul = EngineRequest.parse(entry.value)
+    if request_in_consul is not None:
+        is_same = request_in_consul.id == request_id(token) and request_in_consul.request == request
         if not is_same:
-            in_consul = None
+            request_in_consul = None
     answer = None
-    if in_consul and in_consul.certificate:
-        certificate_and_key = in_consul.certificate + key
-        answer = engine_port.read_signed(host, certificate_and_key, in_consul.authorities)
+    if request_in_consul and request_in_consul.certificate:
+        certificate_and_key = request_in_consul.certificate + key
+        answer = engine_port.parse_signed_certificate(
+            host, certificate_and_key, request_in_consul.authorities
+        )
     signed = host.files.read(paths.ENGINE_SIGNED)
-    return WorkerPart(request, key, signed, in_consul, answer)
+    return WorkerSigningState(request, key, signed, request_in_consul, answer)
 
 
 def _observe_as_server(
@@ -179,7 +182,7 @@ def _observe_as_server(
     server_secrets: ServerSecrets,
     tokens: Tokens,
     entries: Entries,
-) -> ServerPart:
+) -> ServerSigningState:
     """Read the workers' requests; anything else that workers have written there is left out."""
     requests = []
     for key, entry in entries.items():
@@ -192,7 +195,7 @@ def _observe_as_server(
             continue
         node = match[1]
         token_accessor = acl.engine_token(spec, node, content.id).accessor
-        request = ReceivedRequest(
+        request = ReceivedEngineRequest(
             node,
             key,
             index=entry.index,
@@ -201,9 +204,9 @@ def _observe_as_server(
             has_token=token_accessor in tokens,
         )
         if not request.is_answered:
-            request = _examined(host, server_secrets, request)
+            request = _unseal_and_verify(host, server_secrets, request)
         requests.append(request)
-    return ServerPart(
+    return ServerSigningState(
         tuple(requests),
         tokens,
         members=host.consul.members(),
@@ -212,62 +215,64 @@ def _observe_as_server(
     )
 
 
-def _examined(
-    host: Host, server_secrets: ServerSecrets, request: ReceivedRequest
-) -> ReceivedRequest:
-    """Unseal the token, and check the signature."""
+def _unseal_and_verify(
+    host: Host, server_secrets: ServerSecrets, request: ReceivedEngineRequest
+) -> ReceivedEngineRequest:
+    """Return the request with its token unsealed and its signature verified."""
     secret = unseal(server_secrets, request.content.sealed, host.pki)
     return replace(
         request,
         token=engine_token(secret, request.node) if secret else None,
-        is_proven=host.pki.is_request(request.content.request),
+        has_valid_signature=host.pki.is_request(request.content.request),
     )
 
 
 def diff(spec: NodeSpec, state: SigningState | None) -> Plan:
-    """Have this Engine's token and certificate; on a server, answer the workers' requests too."""
+    """Get this Engine's token and certificate; on a server, also answer the workers' requests."""
     if state is None:
         return done("native Swarm: nothing to sign")
-    if state.is_to_follow:  # nobody there would sign
+    if state.must_switch_to_native:  # no server of a native Swarm would sign
         return change(WriteFile(paths.SWARM_MODE, "native\n", 0o600))
-    if isinstance(state.part, ServerPart):
-        return _serve(spec, state, state.part)
-    return _get_signed(spec, state, state.part)
+    if isinstance(state.part, ServerSigningState):
+        return _diff_as_server(spec, state, state.part)
+    return _diff_as_worker(spec, state, state.part)
 
 
 def _mark_ready(state: SigningState) -> list[Change]:
-    """Tell the step `engine` that Consul knows this Engine's token."""
-    if state.is_ready:
+    """Write the marker that shows the step `engine` that Consul knows this Engine's token."""
+    if state.has_ready_marker:
         return []
     return [WriteFile(paths.STORE_READY, "", 0o600)]
 
 
-def _get_signed(spec: NodeSpec, state: SigningState, worker: WorkerPart) -> Plan:
-    """Get a worker's certificate signed, and another one when that is no longer right.
+def _diff_as_worker(spec: NodeSpec, state: SigningState, worker: WorkerSigningState) -> Plan:
+    """Get a worker's certificate signed, and a new one when that has to be replaced.
 
-    Each request is for a new key, so a certificate that has to be replaced begins with MakeKey.
+    Each request is for a new key, so replacing a certificate begins with MakeKey.
     """
     identity = state.identity
     answer = worker.answer
-    reason = engine_port.reason_for_new(answer, identity)
+    reason = engine_port.reason_to_reissue(answer, identity)
     if not reason and not engine_port.has_all_authorities(answer, identity):
         reason = "the cluster's CA is being changed"
 
-    request = worker.in_consul
+    request = worker.request_in_consul
     if request and request.certificate:
         if not reason:
-            return _keep_answer(state, worker, request)
+            return _save_certificate(state, worker, request)
         if answer and answer.certificate.validity(identity.now) == "not valid yet":
             subject = "the certificate of the Engine's port"
             return block_until_valid(subject, answer.certificate, identity.now)
         return change(MakeKey(paths.ENGINE_REQUEST, state.node, reason))
     if not (worker.request and worker.key):
         return change(MakeKey(paths.ENGINE_REQUEST, state.node, reason))
-    return _ask_servers(spec, state, worker)
+    return _submit_request(spec, state, worker)
 
 
-def _keep_answer(state: SigningState, worker: WorkerPart, request: EngineRequest) -> Plan:
-    """Write what a server has signed to the disk, from where the step `port` takes it."""
+def _save_certificate(
+    state: SigningState, worker: WorkerSigningState, request: EngineRequest
+) -> Plan:
+    """Write the certificate that a server has signed to disk, for the step `port` to install."""
     text = request.certificate + worker.key + request.authorities
     if worker.signed != text:
         return change(WriteSecret(paths.ENGINE_SIGNED, Secret(text)))
@@ -277,11 +282,11 @@ def _keep_answer(state: SigningState, worker: WorkerPart, request: EngineRequest
     return done(f"a server has signed for {state.node} at {state.identity.addresses[0]}")
 
 
-def _ask_servers(spec: NodeSpec, state: SigningState, worker: WorkerPart) -> Plan:
-    """Put the request into Consul, again where the address or the secrets are others now."""
+def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningState) -> Plan:
+    """Write the request to Consul, and again whenever the address or the secrets have changed."""
     address = state.identity.addresses[0]
     serial = state.loaded.secrets.serial
-    request = worker.in_consul
+    request = worker.request_in_consul
     if request is None or request.address != address or request.serial != serial:
         key = Keys(spec.key_prefix).engine_request(state.node)
         new_request = EngineRequest(
@@ -309,8 +314,8 @@ def _ask_servers(spec: NodeSpec, state: SigningState, worker: WorkerPart) -> Pla
     return wait("a server to sign the certificate of the Engine's port")
 
 
-def _serve(spec: NodeSpec, state: SigningState, server: ServerPart) -> Plan:
-    """Keep Engines' policies and tokens in Consul as they should be, and answer requests."""
+def _diff_as_server(spec: NodeSpec, state: SigningState, server: ServerSigningState) -> Plan:
+    """Keep Engines' policies and tokens in Consul up to date, and answer requests."""
     own_id = request_id(state.token)
     own_token = acl.engine_token(spec, state.node, own_id, state.token)
     changes = list(_policy_changes(spec, state, server))
@@ -318,7 +323,7 @@ def _serve(spec: NodeSpec, state: SigningState, server: ServerPart) -> Plan:
         changes += _mark_ready(state)
     else:
         changes.append(PutToken(own_token))
-    changes += _answers(spec, state, server)
+    changes += _answer_requests(spec, state, server)
     for token in _stale_tokens(spec, state, server, own_token):
         changes.append(DeleteToken(token.accessor, token.description))
     if changes:
@@ -327,10 +332,12 @@ def _serve(spec: NodeSpec, state: SigningState, server: ServerPart) -> Plan:
     return done(f"Engines with a token in Consul: {len(engine_tokens)}")
 
 
-def _policy_changes(spec: NodeSpec, state: SigningState, server: ServerPart) -> Iterator[Change]:
-    """Set what this server's Engine and those that have a token may do, where that has changed.
+def _policy_changes(
+    spec: NodeSpec, state: SigningState, server: ServerSigningState
+) -> Iterator[Change]:
+    """Update the policies of this server's Engine and of all Engines that have a token.
 
-    It changes with a node's role, and with a version of this program that has other rules.
+    A policy changes with its node's role, and with a release of this program that has other rules.
     """
     keys = Keys(spec.key_prefix)
     holders = {acl.engine_holder(token) for token in server.tokens.values()}
@@ -342,20 +349,22 @@ def _policy_changes(spec: NodeSpec, state: SigningState, server: ServerPart) -> 
             yield PutPolicy(policy)
 
 
-def _answers(spec: NodeSpec, state: SigningState, server: ServerPart) -> Iterator[Change]:
-    """Answer each open request: with a token and a certificate, or with why there is none.
+def _answer_requests(
+    spec: NodeSpec, state: SigningState, server: ServerSigningState
+) -> Iterator[Change]:
+    """Answer each open request with a token and a certificate, or with the reason for refusing it.
 
-    The token comes first: a worker that has its certificate takes its token for known to Consul.
-    Where a server was killed between the two, the next one finds the token and only signs.
+    The token comes first, because a worker that has its certificate assumes that Consul knows its
+    token. If a server is killed between the two, the next one finds the token and only signs.
     """
     for request in server.requests:
         if request.is_answered:
             continue
         node = request.node
         content = request.content
-        refusal = _refusal(spec, state, server, request)
+        refusal = _reason_to_refuse(spec, state, server, request)
         if refusal is None or (refusal and refusal == content.refusal):
-            continue  # it is too early to tell, or the worker has this answer already
+            continue  # it is too early to decide, or the worker has this answer already
         if refusal:
             answer = replace(content, refusal=refusal, certificate="")
             reason = f"refuse to sign for the Engine of {node}: {refusal}"
@@ -376,29 +385,31 @@ def _answers(spec: NodeSpec, state: SigningState, server: ServerPart) -> Iterato
             )
 
 
-def _refusal(
-    spec: NodeSpec, state: SigningState, server: ServerPart, request: ReceivedRequest
+def _reason_to_refuse(
+    spec: NodeSpec, state: SigningState, server: ServerSigningState, request: ReceivedEngineRequest
 ) -> str | None:
-    """Why a request is refused; "" when it is not; None when that cannot be said yet.
+    """Return why a request is refused; "" if it is not; None if that cannot be decided yet.
 
-    A certificate lets its owner answer for an Engine at that address, so it must be this node's.
+    A certificate lets its holder act as the Engine at that address, so the address must be the
+    requesting node's. The text is stored in Consul, and servers of all releases compare it with
+    their own answer.
     """
     node = request.node
     content = request.content
     address = content.address
     if not content.certificate and content.serial != state.loaded.secrets.serial:
-        return None  # one of the two does not have the cluster's newest secrets yet
-    member = acl.living_member(server.members, node)
+        return None  # the worker or this server does not have the newest secrets yet
+    member = acl.find_live_member(server.members, node)
     if member is None:
         return None
     if member.server or Keys(spec.key_prefix).server(node) in state.entries:
         return f"{node} is the name of a server"
     if member.address != address:
         return f"{node} is at {member.address} and not at {address}"
-    other_holders = _holders(address, server.members) - {node}
+    other_holders = _members_claiming_address(address, server.members) - {node}
     if other_holders:
         return f"{address} is the address of {min(other_holders)}, too"
-    if not request.is_proven:
+    if not request.has_valid_signature:
         return "its request cannot be read, or is for a key that it does not have"
     if request.token is None:
         return "it asks the servers of another cluster"
@@ -407,10 +418,10 @@ def _refusal(
     return ""
 
 
-def _holders(address: str, members: Iterable[Member]) -> set[str]:
-    """The members that claim this address: whoever has the gossip key can tell the others any.
+def _members_claiming_address(address: str, members: Iterable[Member]) -> set[str]:
+    """Return the members that claim this address; anybody with the gossip key can claim any.
 
-    Dead workers are left out, as theirs may be given to a new machine.
+    Dead workers are left out, because their addresses may be given to new machines.
     """
     holders = set()
     for member in members:
@@ -420,11 +431,11 @@ def _holders(address: str, members: Iterable[Member]) -> set[str]:
 
 
 def _stale_tokens(
-    spec: NodeSpec, state: SigningState, server: ServerPart, own_token: Token
+    spec: NodeSpec, state: SigningState, server: ServerSigningState, own_token: Token
 ) -> Iterator[Token]:
-    """Engines' tokens that were replaced, or whose node was forgotten.
+    """Yield the Engines' tokens that were replaced, or whose node was forgotten.
 
-    A replaced one goes only once the new one is in Consul. Other servers see to their own.
+    A replaced token is stale only once the new one is in Consul. Other servers delete their own.
     """
     keys = Keys(spec.key_prefix)
     newest_accessors = {request.node: request.token_accessor for request in server.requests}
@@ -434,7 +445,7 @@ def _stale_tokens(
         is_other_server = node != state.node and keys.server(node) in state.entries
         if not node or is_other_server:
             continue
-        newest = newest_accessors.get(node)  # None: its request went when the node was forgotten
+        newest = newest_accessors.get(node)  # None if it was deleted with the forgotten node
         if newest is None or (newest in server.tokens and token.accessor != newest):
             yield token
 

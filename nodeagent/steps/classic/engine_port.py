@@ -1,15 +1,16 @@
-"""The step `port`: in a classic Swarm, a port with mutual TLS for the Docker Engine.
+"""The step `port`: gives the Docker Engine a port with mutual TLS in a classic Swarm.
 
-A classic Swarm's managers command the Engines over TCP. systemd listens for dockerd (socket
-activation), and daemon.json tells dockerd to speak TLS there. Both take effect only when the Engine
-starts, so each change ends in a restart, which the step `restart` makes when this node's turn has
-come. In a native Swarm this step takes the port away again.
+A classic Swarm's managers control the Engines over TCP. systemd listens for dockerd (socket
+activation), and daemon.json makes dockerd use TLS there. Both take effect only when the Engine
+starts, so each change ends in a restart, which the step `restart` performs one node at a time. In a
+native Swarm this step removes the port again.
 
-The certificates are by a CA for Engines' ports, which derives from the cluster's. A server issues
-its own. A worker has one signed by a server (signing.py), which lets it into no other Engine.
+The certificates are issued by a CA for Engines' ports, which derives from the cluster's. A server
+issues its own. A worker has one signed by a server (engine_credentials.py), which gives it no
+access to other Engines.
 
-The port must never be open without TLS: the socket is written last and removed first, and DROP_IN
-closes it before each start of an Engine whose daemon.json does not ask for TLS.
+The port must never be open without TLS. So the socket unit is written last and removed first, and
+DROP_IN stops it before each start of an Engine whose daemon.json does not enable TLS.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ from nodeagent.spec.secrets import (
     parts,
 )
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul.secret_files import LoadedSecrets, read, reason_to_renew
+from nodeagent.steps.consul.secret_files import LoadedSecrets, read_node_secrets, reason_to_renew
 from nodeagent.steps.engine.engine_state import Pending, awaits_restart
 from nodeagent.steps.swarm import mode
 
-# dockerd 20.10 speaks TLS if daemon.json says so, whatever DOCKER_TLS_VERIFY is, and plain at every
-# other socket that it is given (tried with 20.10.5). So at each start, the one after a way back to
-# older options as well, the socket is closed first unless the file says so.
+# dockerd 20.10 uses TLS if daemon.json says so, whatever DOCKER_TLS_VERIFY is, and otherwise serves
+# every socket that it is given without TLS (tried with 20.10.5). So at each start, including the
+# one after a rollback to older options, the socket is closed first unless the file enables TLS.
 DROP_IN = f"""\
 # Put here by nodeagent, which overwrites it: this Engine has a port in a classic Swarm.
 [Service]
@@ -69,7 +70,7 @@ ExecStartPre=+/bin/sh -c 'grep -qs "tlsverify.: *true" {paths.DAEMON_JSON} || \
 ExecStartPre=-+{paths.LAUNCHER} before-engine
 """
 
-SOCKET = f"""\
+SOCKET_TEMPLATE = f"""\
 # Put here by nodeagent, which overwrites it.
 [Unit]
 Description=nodeagent: the Docker Engine's port, with mutual TLS
@@ -98,37 +99,38 @@ _FILES = (
     paths.ENGINE_CERTIFICATE,
 )
 
-# What paths.PORT_PENDING says: how far systemd has taken over changed files of the port.
+# The contents of paths.PORT_PENDING. Unlike a `PendingReload` it has two stages: the port's files
+# have changed, and then systemd has loaded them, but the Engine's restart is not scheduled yet.
 _FILES_CHANGED = "files\n"
 _UNITS_LOADED = "units\n"
 
 
 @dataclass(frozen=True)
 class SignedCertificate:
-    """A certificate that has its key beside it, and CAs of which one has signed it."""
+    """A certificate whose private key is present, and a list of CAs of which one has signed it."""
 
     certificate: Certificate
     authorities: tuple[Certificate, ...]
 
 
 @dataclass(frozen=True)
-class Identity:
-    """What the certificate of this node's port has to say, and by which clock it is judged."""
+class PortIdentity:
+    """What the certificate of this node's port must contain, and the time to check it against."""
 
     hostname: str
-    addresses: tuple[str, ...]  # the first is the node's in the cluster's network
+    addresses: tuple[str, ...]  # the first is the node's cluster address
     authorities: tuple[str, ...]  # the names of the CAs that Engines accept; the first one signs
     now: float  # in s since 1970
 
 
 @dataclass(frozen=True)
-class ClassicState:
-    """What there is to see in a classic Swarm alone."""
+class ClassicPortState:
+    """The part of the state that is observed only in a classic Swarm."""
 
-    identity: Identity
-    environment: Secret  # what ENGINE_ENVIRONMENT is to hold: the Engine's token for Consul
-    certificate: SignedCertificate | None  # what the Engine's port shows
-    signed: SignedCertificate | None = None  # on a worker: what the servers have signed last
+    identity: PortIdentity
+    environment: Secret  # the desired text of ENGINE_ENVIRONMENT: the Engine's Consul token
+    certificate: SignedCertificate | None  # the one that the Engine's port presents
+    signed_by_servers: SignedCertificate | None = None  # on a worker: the latest one
     authorities: tuple[EngineAuthority, ...] = field(default=(), repr=False)  # on a server
     is_admitted: bool = True  # Consul knows this node's own token
 
@@ -138,26 +140,26 @@ class ClassicState:
 
 
 @dataclass(frozen=True)
-class PortState:
+class EnginePortState:
     """The port's files and units, and the Engine's."""
 
     files: Mapping[Path, str | None] = field(repr=False)
     engine: Unit
     socket: Unit
-    pending: str | None  # _FILES_CHANGED or _UNITS_LOADED; None once all is taken over
-    restart: Pending | None  # what the Engine has yet to take over
+    port_marker: str | None  # _FILES_CHANGED or _UNITS_LOADED; None if nothing is pending
+    restart: Pending | None  # the Engine's pending restart or reload
     now_s: float  # by the monotonic clock
     daemon_json: str | None = None
-    classic: ClassicState | None = None  # None in a native Swarm
+    classic: ClassicPortState | None = None  # None in a native Swarm
 
 
-def observe(spec: NodeSpec, host: Host) -> PortState:
+def observe(spec: NodeSpec, host: Host) -> EnginePortState:
     """Read the port's files and units, and in a classic Swarm this node's secrets."""
-    state = PortState(
+    state = EnginePortState(
         files={path: host.files.read(path) for path in _FILES},
         engine=host.systemd.unit(paths.ENGINE_UNIT),
         socket=host.systemd.unit(paths.ENGINE_PORT_UNIT),
-        pending=host.files.read(paths.PORT_PENDING),
+        port_marker=host.files.read(paths.PORT_PENDING),
         restart=Pending.parse(host.files.read(paths.ENGINE_RESTART_PENDING)),
         now_s=host.clock.monotonic(),
         daemon_json=host.files.read(paths.DAEMON_JSON),
@@ -167,41 +169,43 @@ def observe(spec: NodeSpec, host: Host) -> PortState:
     return replace(state, classic=_observe_classic(spec, host, state.files))
 
 
-def _observe_classic(spec: NodeSpec, host: Host, files: Mapping[Path, str | None]) -> ClassicState:
-    """Judge the certificates by the CAs that this role trusts.
+def _observe_classic(
+    spec: NodeSpec, host: Host, files: Mapping[Path, str | None]
+) -> ClassicPortState:
+    """Read the certificates, and verify them against the CAs that this role trusts.
 
-    A server knows the CAs itself. A worker gets them with each certificate that is signed for it.
+    A server derives the CAs itself. A worker gets them with each certificate that is signed for it.
     """
-    loaded, own_tokens = read(spec, host)
-    identity = node_identity(spec, host, loaded)
+    loaded, own_tokens = read_node_secrets(spec, host)
+    identity = port_identity(spec, host, loaded)
     token = engine_token(engine_secret(own_tokens), identity.hostname)
     environment = Secret(f"{CONSUL_TOKEN}={token.reveal()}\n")
     pem = files[paths.ENGINE_CERTIFICATE]
     if isinstance(loaded.secrets, ServerSecrets):
         authorities = engine_authorities(loaded.secrets, host.pki)
-        return ClassicState(
+        return ClassicPortState(
             identity,
             environment,
-            certificate=read_signed(host, pem, _pem_of(authorities)),
+            certificate=parse_signed_certificate(host, pem, _authorities_pem(authorities)),
             authorities=authorities,
         )
     signed = files[paths.ENGINE_SIGNED]
-    return ClassicState(
+    return ClassicPortState(
         identity,
         environment,
-        certificate=read_signed(host, pem, files[paths.ENGINE_AUTHORITIES] or ""),
-        signed=read_signed(host, signed, _authorities_in(signed)),
+        certificate=parse_signed_certificate(host, pem, files[paths.ENGINE_AUTHORITIES] or ""),
+        signed_by_servers=parse_signed_certificate(host, signed, _extract_authorities(signed)),
         is_admitted=own_token(loaded.keys, own_tokens, identity.hostname) is not None,
     )
 
 
-def node_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> Identity:
-    """Return what the certificate of this node's port has to say by these secrets."""
+def port_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> PortIdentity:
+    """Return what the certificate of this node's port must contain, given these secrets."""
     addresses = [address_of(spec, host)]
-    if spec.is_server:  # a worker's names no address at which a server answers, too
+    if spec.is_server:  # a worker's certificate must not name an address that servers have, too
         addresses.append("127.0.0.1")
     authorities = [engine_authority_name(authority) for authority in loaded.authorities]
-    return Identity(
+    return PortIdentity(
         hostname=host.network.hostname(),
         addresses=tuple(addresses),
         authorities=tuple(authorities),
@@ -209,29 +213,31 @@ def node_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> Identity
     )
 
 
-def _pem_of(authorities: Iterable[EngineAuthority]) -> str:
-    """The text of ENGINE_AUTHORITIES: their certificates, one after another."""
+def _authorities_pem(authorities: Iterable[EngineAuthority]) -> str:
+    """Return the text of ENGINE_AUTHORITIES: the CAs' certificates, one after another."""
     return "".join(authority.certificate for authority in authorities)
 
 
-def _authorities_in(signed: str | None) -> str:
-    """The CAs in the text of ENGINE_SIGNED: all certificates but the first."""
+def _extract_authorities(signed: str | None) -> str:
+    """Return the CAs in the text of ENGINE_SIGNED: all certificates but the first."""
     certificates = parts(signed or "", "CERTIFICATE")
     return "".join(certificates[1:])
 
 
-def _certificate_in(signed: str | None) -> str:
-    """The certificate in the text of ENGINE_SIGNED, with its key."""
+def _extract_certificate_and_key(signed: str | None) -> str:
+    """Return the first certificate in the text of ENGINE_SIGNED, with its private key."""
     certificates = parts(signed or "", "CERTIFICATE")
     keys = parts(signed or "", "PRIVATE KEY")
     return "".join(certificates[:1] + keys)
 
 
-def read_signed(host: Host, pem: str | None, authorities: str) -> SignedCertificate | None:
+def parse_signed_certificate(
+    host: Host, pem: str | None, authorities: str
+) -> SignedCertificate | None:
     """Return the first certificate in `pem`, with the CAs in `authorities`.
 
-    None where there is none, where it or a CA is damaged, where its key is not beside it, and where
-    none of these CAs has signed it: the Engine could not use it.
+    Returns None if the Engine could not use it: it is missing, it or a CA is damaged, its private
+    key is not in `pem`, or none of these CAs has signed it.
     """
     text = pem or ""
     try:
@@ -246,8 +252,8 @@ def read_signed(host: Host, pem: str | None, authorities: str) -> SignedCertific
     return SignedCertificate(certificate, known_authorities)
 
 
-def names_this_node(signed: SignedCertificate | None, identity: Identity) -> bool:
-    """Whether the port can show it: others accept it, even where another one is due."""
+def names_this_node(signed: SignedCertificate | None, identity: PortIdentity) -> bool:
+    """Whether the certificate has this node's name and addresses, even if it is due for renewal."""
     if signed is None:
         return False
     certificate = signed.certificate
@@ -255,7 +261,7 @@ def names_this_node(signed: SignedCertificate | None, identity: Identity) -> boo
     return is_name_right and certificate.addresses == identity.addresses
 
 
-def reason_for_new(signed: SignedCertificate | None, identity: Identity) -> str:
+def reason_to_reissue(signed: SignedCertificate | None, identity: PortIdentity) -> str:
     """Return why this node's port needs another certificate; "" when it does not."""
     if signed is None:
         return "there is none"
@@ -269,8 +275,8 @@ def reason_for_new(signed: SignedCertificate | None, identity: Identity) -> str:
     return reason_to_renew(certificate, identity.now, ENGINE_LIFETIME_S, issuer)
 
 
-def has_all_authorities(signed: SignedCertificate | None, identity: Identity) -> bool:
-    """Whether the CAs beside the certificate are those that Engines are to accept now."""
+def has_all_authorities(signed: SignedCertificate | None, identity: PortIdentity) -> bool:
+    """Whether the CAs that came with the certificate are those that Engines should accept now."""
     if signed is None:
         return False
     names = tuple(authority.subject for authority in signed.authorities)
@@ -278,7 +284,7 @@ def has_all_authorities(signed: SignedCertificate | None, identity: Identity) ->
 
 
 def token(host: Host) -> Secret | None:
-    """Return the Consul token of this node's Engine and Swarm containers; None until it is made."""
+    """Return the Consul token of this node's Engine and Swarm containers; None until it exists."""
     environment = host.files.read(paths.ENGINE_ENVIRONMENT) or ""
     for line in environment.splitlines():
         name, _, value = line.partition("=")
@@ -288,43 +294,43 @@ def token(host: Host) -> Secret | None:
 
 
 def is_up_to_date(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> bool:
-    """Whether the Engine's port works with the CAs of these secrets and no others, if it has one.
+    """Whether the Engine's port, if it has one, uses exactly the CAs of these secrets.
 
-    Others of the cluster may count on it only then: while the CA is rotated, an Engine that knows
-    one of the two alone would refuse managers that have the other.
+    Only then may other nodes rely on it: while the CA is rotated, an Engine that knows only one of
+    the two CAs would reject managers that use the other.
     """
     if not mode.decide(spec, host).is_classic:
         return True
-    identity = node_identity(spec, host, loaded)
+    identity = port_identity(spec, host, loaded)
     pem = host.files.read(paths.ENGINE_CERTIFICATE)
     authorities = host.files.read(paths.ENGINE_AUTHORITIES) or ""
-    signed = read_signed(host, pem, authorities)
-    if not has_all_authorities(signed, identity) or reason_for_new(signed, identity):
+    signed = parse_signed_certificate(host, pem, authorities)
+    if not has_all_authorities(signed, identity) or reason_to_reissue(signed, identity):
         return False
     restart = Pending.parse(host.files.read(paths.ENGINE_RESTART_PENDING))
     return not awaits_restart(restart) and not host.files.exists(paths.PORT_PENDING)
 
 
-def diff(spec: NodeSpec, state: PortState) -> Plan:
+def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
     """Open the port in a classic Swarm, and close it in any other.
 
-    The files come first, then systemd reads them, then a restart of the Engine is marked as due,
-    which the step `restart` makes when it is this node's turn. Blocks where the Engine's unit would
-    leave the port without TLS, or does not take it.
+    The files come first, then a daemon-reload, and then a restart of the Engine is marked as
+    pending, which the step `restart` performs once this node has the restart lock. Blocks if the
+    Engine's unit would leave the port without TLS, or does not use socket activation.
     """
     if state.classic is None:
-        return _close(state) or done("native Swarm: the Engine needs no port")
-    obstacle = _fault_of_unit(state)
+        return _close_port(state) or done("native Swarm: the Engine needs no port")
+    obstacle = _check_engine_unit(state)
     if obstacle is None and not spec.is_server:
         obstacle = _wait_for_certificate(state.classic)
     if obstacle is not None:
         return obstacle
 
-    changes = _secret_files(state, state.classic)
-    changes += _unit_files(state, state.classic)
+    changes = _secret_file_changes(state, state.classic)
+    changes += _unit_file_changes(state, state.classic)
     if changes:
         return change(*_mark_pending(), *changes)
-    unfinished = _take_over(state)
+    unfinished = _reload_and_schedule_restart(state)
     if unfinished is not None:
         return unfinished
     if state.socket.enabled != "enabled":
@@ -339,8 +345,8 @@ def diff(spec: NodeSpec, state: PortState) -> Plan:
     return done(f"the Engine's port is {state.classic.address}:{paths.ENGINE_PORT}")
 
 
-def _fault_of_unit(state: PortState) -> Plan | None:
-    """Block where docker.service gives dockerd options with which the port cannot be had."""
+def _check_engine_unit(state: EnginePortState) -> Plan | None:
+    """Block if docker.service gives dockerd options that rule out a TLS port; otherwise None."""
     flags = engine_options.flags(state.engine.command)
     config_file = flags.get("config-file")
     if config_file is not None and config_file.values != (str(paths.DAEMON_JSON),):
@@ -349,7 +355,7 @@ def _fault_of_unit(state: PortState) -> Plan | None:
             "port would have no TLS",
             fix=f"take --config-file out of {config_file.place}, and systemctl daemon-reload",
         )
-    if not _takes_sockets(state):
+    if not _uses_socket_activation(state):
         return block(
             "docker.service does not take its sockets from systemd (there is no -H fd://), so the "
             "Engine gets no port for a classic Swarm",
@@ -359,13 +365,13 @@ def _fault_of_unit(state: PortState) -> Plan | None:
     return None
 
 
-def _takes_sockets(state: PortState) -> bool:
-    """Whether dockerd uses the sockets that systemd passes to it; yes if that cannot be told."""
+def _uses_socket_activation(state: EnginePortState) -> bool:
+    """Whether dockerd uses the sockets that systemd passes to it; True if that is unknown."""
     try:
         options = engine_options.parse(state.daemon_json)
         hosts = options.get("hosts", ())
     except ValueError:
-        return True  # the next step says what is wrong with it
+        return True  # the step `engine` reports what is wrong with it
     flags = engine_options.flags(state.engine.command)
     if "hosts" in flags:
         hosts = flags["hosts"].values
@@ -374,22 +380,24 @@ def _takes_sockets(state: PortState) -> bool:
     return any(host in ("fd://", "fd://*") for host in hosts)
 
 
-def _wait_for_certificate(classic: ClassicState) -> Plan | None:
-    """What a worker waits for as long as it has no certificate of any use."""
+def _wait_for_certificate(classic: ClassicPortState) -> Plan | None:
+    """Return a wait while a worker has no usable certificate; None once it has one."""
     identity = classic.identity
-    if names_this_node(classic.signed, identity) or names_this_node(classic.certificate, identity):
+    if names_this_node(classic.signed_by_servers, identity) or names_this_node(
+        classic.certificate, identity
+    ):
         return None
     if not classic.is_admitted:
         return wait("this node to be admitted to Consul")
     return wait("a server to sign the certificate of its Engine's port")
 
 
-def _runs_without_port(state: PortState) -> bool:
+def _runs_without_port(state: EnginePortState) -> bool:
     """Whether the port is closed although the Engine's last start should have opened it.
 
     Another program may have the port, or somebody has stopped the socket.
     """
-    # If the file does not say so yet, the next step has to write it, or says why it cannot.
+    # If daemon.json does not enable TLS yet, the step `engine` writes it, or reports why it cannot.
     is_secured = '"tlsverify": true' in (state.daemon_json or "")
     is_open = state.socket.is_active
     if is_open or awaits_restart(state.restart):
@@ -397,13 +405,17 @@ def _runs_without_port(state: PortState) -> bool:
     return state.engine.is_active and is_secured
 
 
-def _secret_files(state: PortState, classic: ClassicState) -> list[Change]:
-    """Write the token, the CAs and the certificate, where they are not as they should be."""
-    changes = _write_secret(state, paths.ENGINE_ENVIRONMENT, classic.environment.reveal())
+def _secret_file_changes(state: EnginePortState, classic: ClassicPortState) -> list[Change]:
+    """Return the writes of the token, the CAs and the certificate, where they are outdated."""
+    changes = _write_secret_if_changed(
+        state, paths.ENGINE_ENVIRONMENT, classic.environment.reveal()
+    )
     identity = classic.identity
     if classic.authorities:
-        changes += _write_secret(state, paths.ENGINE_AUTHORITIES, _pem_of(classic.authorities))
-        reason = reason_for_new(classic.certificate, identity)
+        changes += _write_secret_if_changed(
+            state, paths.ENGINE_AUTHORITIES, _authorities_pem(classic.authorities)
+        )
+        reason = reason_to_reissue(classic.certificate, identity)
         if reason:
             authority = classic.authorities[0]
             changes.append(
@@ -417,25 +429,29 @@ def _secret_files(state: PortState, classic: ClassicState) -> list[Change]:
                     addresses=identity.addresses,
                 )
             )
-    elif names_this_node(classic.signed, identity):
+    elif names_this_node(classic.signed_by_servers, identity):
         signed = state.files[paths.ENGINE_SIGNED]
-        changes += _write_secret(state, paths.ENGINE_AUTHORITIES, _authorities_in(signed))
-        changes += _write_secret(state, paths.ENGINE_CERTIFICATE, _certificate_in(signed))
+        changes += _write_secret_if_changed(
+            state, paths.ENGINE_AUTHORITIES, _extract_authorities(signed)
+        )
+        changes += _write_secret_if_changed(
+            state, paths.ENGINE_CERTIFICATE, _extract_certificate_and_key(signed)
+        )
     return changes
 
 
-def _write_secret(state: PortState, path: Path, text: str) -> list[Change]:
+def _write_secret_if_changed(state: EnginePortState, path: Path, text: str) -> list[Change]:
     if state.files[path] == text:
         return []
     return [WriteSecret(path, Secret(text))]
 
 
-def _unit_files(state: PortState, classic: ClassicState) -> list[Change]:
-    """Write systemd's files: the socket last, which is never there for an Engine without TLS."""
+def _unit_file_changes(state: EnginePortState, classic: ClassicPortState) -> list[Change]:
+    """Return the writes of systemd's files. The socket is last, so it never exists without TLS."""
     changes: list[Change] = []
     if state.files[paths.ENGINE_DROP_IN] != DROP_IN:
         changes.append(WriteFile(paths.ENGINE_DROP_IN, DROP_IN, 0o644))
-    socket = SOCKET.format(address=classic.address)
+    socket = SOCKET_TEMPLATE.format(address=classic.address)
     if state.files[paths.ENGINE_PORT_SOCKET] != socket:
         if state.socket.exists:  # it would stay at its old address
             changes.append(DisableUnit(paths.ENGINE_PORT_UNIT))
@@ -444,9 +460,9 @@ def _unit_files(state: PortState, classic: ClassicState) -> list[Change]:
 
 
 def _mark_pending() -> tuple[Change, Change]:
-    """Before the files: after a kill between two of them, the next round goes on from the mark.
+    """Return the marker writes that precede the files, so that the next round resumes after a kill.
 
-    The time of the restart is 0, because the Engine may start by itself before the files are whole.
+    The restart's time is 0, because the Engine may start by itself before the files are complete.
     """
     restart = Pending("restart", 0)
     return (
@@ -455,11 +471,14 @@ def _mark_pending() -> tuple[Change, Change]:
     )
 
 
-def _take_over(state: PortState) -> Plan | None:
-    """Once the files are right, have systemd read them, then mark the Engine's restart as due."""
-    if state.pending is None:
+def _reload_and_schedule_restart(state: EnginePortState) -> Plan | None:
+    """Once the files are written, reload systemd, and then mark the Engine's restart as pending.
+
+    Returns None if nothing is pending.
+    """
+    if state.port_marker is None:
         return None
-    if state.pending != _UNITS_LOADED:
+    if state.port_marker != _UNITS_LOADED:
         return change(DaemonReload(), WriteFile(paths.PORT_PENDING, _UNITS_LOADED, 0o600))
     restart = Pending("restart", state.now_s)
     return change(
@@ -468,16 +487,16 @@ def _take_over(state: PortState) -> Plan | None:
     )
 
 
-def _close(state: PortState) -> Plan | None:
-    """Take away what there is: the socket first, for without the rest it has no TLS."""
+def _close_port(state: EnginePortState) -> Plan | None:
+    """Remove the port, the socket first: it has no TLS without the rest. None if all is gone."""
     changes = _remove_units(state)
     if changes:
         return change(*_mark_pending(), *changes)
-    return _take_over(state) or _remove_files(state)
+    return _reload_and_schedule_restart(state) or _remove_secret_files(state)
 
 
-def _remove_units(state: PortState) -> list[Change]:
-    """Take the port from systemd. `_take_over` and `undo` see to the Engine's restart."""
+def _remove_units(state: EnginePortState) -> list[Change]:
+    """Remove the port's unit files. The callers take care of restarting the Engine."""
     changes: list[Change] = []
     if state.files[paths.ENGINE_PORT_SOCKET] is not None and state.socket.exists:
         changes.append(DisableUnit(paths.ENGINE_PORT_UNIT))
@@ -487,11 +506,11 @@ def _remove_units(state: PortState) -> list[Change]:
     return changes
 
 
-def _remove_files(state: PortState) -> Plan | None:
-    """Remove the files with secrets, as soon as nothing names them to the Engine any more.
+def _remove_secret_files(state: EnginePortState) -> Plan | None:
+    """Remove the files with secrets as soon as the Engine's configuration does not refer to them.
 
-    systemd names none of them now. daemon.json may still name those of TLS, until the step `engine`
-    has written it.
+    At this point no unit file does. daemon.json may still name the TLS files, until the step
+    `engine` has rewritten it.
     """
     is_tls_in_use = str(paths.ENGINE_TLS) in (state.daemon_json or "")
     removals = []
@@ -504,17 +523,17 @@ def _remove_files(state: PortState) -> Plan | None:
     return change(*removals)
 
 
-def undo(_spec: NodeSpec, state: PortState) -> Plan:
-    """Take the port away, and restart the Engine at once: the step `restart` runs no more."""
+def undo(_spec: NodeSpec, state: EnginePortState) -> Plan:
+    """Remove the port and restart the Engine at once, because the step `restart` no longer runs."""
     changes = _remove_units(state)
     if changes:
         return change(WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600), *changes)
-    if state.pending is not None:
+    if state.port_marker is not None:
         changes = [DaemonReload()]
         if state.engine.is_active:
             changes.append(RestartUnit(paths.ENGINE_UNIT, "its port was closed"))
         return change(*changes, RemoveFile(paths.PORT_PENDING))
-    return _remove_files(state) or done("the Engine has no port from nodeagent")
+    return _remove_secret_files(state) or done("the Engine has no port from nodeagent")
 
 
 STEP = Step("port", requires=("secrets",), observe=observe, diff=diff, undo=undo)

@@ -1,15 +1,15 @@
-"""The step `access`: each node has a token of its own in Consul, and the cluster's current secrets.
+"""The step `access`: gives each node its own ACL token in Consul, and the current secrets.
 
-A worker makes its token up, seals it for the servers and writes a request to Consul's KV, where the
-token of its user-data may write. Any server admits a living member whose name has no token yet, and
-gives it rights to that node alone; from then on the name is taken. Rotated secrets reach every node
-through Consul, too. Each node writes down which ones it uses, and `nodeagent secrets rotate` waits
-for that.
+A worker generates its token, seals it for the servers and writes a request to Consul's KV store, at
+a key that the enrolment token from its user-data may write. Any server admits a live member whose
+name has no token yet, and grants it rights to that node alone; from then on the name is taken.
+Rotated secrets also reach every node through Consul. Each node reports which ones it uses, and
+`nodeagent secrets rotate` waits for that.
 
-The first half of this file says which policies and tokens there are; other steps use it. The step
-follows: `_get_token` is a worker's part, `_serve` a server's.
+The first half of this file defines the policies and tokens, which other steps use too. The step
+follows: `_request_token` is a worker's part, and `_server_changes` a server's.
 
-The description of a token says what it is for, and its accessor derives from that: `nodeagent
+A token's description says what it is for, and its accessor ID derives from that: `nodeagent
 GENERATION server|enrolment`, `nodeagent GENERATION node NODE REQUEST` and `nodeagent engine NODE
 REQUEST`. A generation is named after the seed of its tokens.
 """
@@ -32,9 +32,10 @@ from nodeagent.converge.cluster_changes import (
     PutToken,
     UpdateRecord,
 )
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import Secret, SpecError
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.machine.model import (
     ABSENT,
     ENGINE_SERVICE,
@@ -52,52 +53,52 @@ from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
 from nodeagent.steps.classic import engine_port, membership
 from nodeagent.steps.consul import token_requests
-from nodeagent.steps.consul.secret_files import LoadedSecrets, read
-from nodeagent.steps.consul.token_requests import ReceivedRequest
+from nodeagent.steps.consul.secret_files import LoadedSecrets, TokensFile, read_node_secrets
+from nodeagent.steps.consul.token_requests import ReceivedTokenRequest
 from nodeagent.steps.records.kv_keys import Keys
 
-ANONYMOUS = "00000000-0000-0000-0000-000000000002"  # the token of whoever shows none
+ANONYMOUS = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
 MANAGEMENT = "global-management"  # Consul's own policy, which allows everything
 # Consul's own descriptions of the token that it makes from `acl.tokens.master`, 1.8 and later.
 MASTER = ("Master Token", "Initial Management Token")
 # With fewer rights Consul's DNS answers that there is no such name.
-EVERYBODY = (
+PUBLIC_READ_RULES = (
     ("node_prefix", "", "read"),
     ("service_prefix", "", "read"),
 )
-OURS = "nodeagent"  # what the descriptions of our tokens begin with
-ENGINE = f"{OURS} engine"  # and of Engines' tokens, which no rotation of tokens concerns
-_NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # of accessors; means nothing
+NAME_PREFIX = "nodeagent"  # begins the names of our policies and the descriptions of our tokens
+# Of Engines' tokens, which are exempt from token rotation.
+ENGINE_TOKEN_PREFIX = f"{NAME_PREFIX} engine"
+_ACCESSOR_NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # arbitrary
 
 Tokens = Mapping[str, Token]  # Consul's, by accessor
 
 
 def policies(spec: NodeSpec) -> tuple[Policy, ...]:
-    """Return what everybody may read, which DNS needs, what a new worker may do, and any worker."""
+    """Return the policies for everybody (DNS needs it), for new workers, and for containers."""
     enrol = ("key_prefix", f"{spec.key_prefix}enrol/", "write")
     return (
-        Policy(f"{OURS}-{spec.cluster}-everybody", EVERYBODY),
-        Policy(f"{OURS}-{spec.cluster}-enrolment", (*EVERYBODY, enrol)),
+        Policy(f"{NAME_PREFIX}-{spec.cluster}-everybody", PUBLIC_READ_RULES),
+        Policy(f"{NAME_PREFIX}-{spec.cluster}-enrolment", (*PUBLIC_READ_RULES, enrol)),
         containers_policy(spec),
     )
 
 
 def containers_policy(spec: NodeSpec) -> Policy:
-    """Return what a worker may do for its containers: register services of any name but our own.
+    """Return the policy that lets a worker register services of any name but the cluster's own.
 
-    It is apart from the policy of the node, to which servers of older releases give their own rules
-    again.
+    It is separate from the node's policy, which servers of older releases reset to their own rules.
     """
     rules = [("service_prefix", "", "write")]
     rules += [("service", name, "read") for name in OWN_SERVICES]
-    return Policy(f"{OURS}-{spec.cluster}-containers", tuple(rules))
+    return Policy(f"{NAME_PREFIX}-{spec.cluster}-containers", tuple(rules))
 
 
 def node_policy(spec: Spec, node: str) -> Policy:
-    """Return what a worker may do: be itself, and read what is there for workers."""
+    """Return the policy that lets a worker act as its own node, and read the keys for workers."""
     keys = Keys(spec.key_prefix)
     rules = (
-        *EVERYBODY,
+        *PUBLIC_READ_RULES,
         ("agent", node, "write"),
         ("node", node, "write"),
         ("session", node, "write"),
@@ -108,13 +109,13 @@ def node_policy(spec: Spec, node: str) -> Policy:
         ("key_prefix", keys.of_node(node), "write"),
         ("key", keys.restart_lock, "write"),
     )
-    return Policy(f"{OURS}-{spec.cluster}-node-{node}", rules)
+    return Policy(f"{NAME_PREFIX}-{spec.cluster}-node-{node}", rules)
 
 
-def policies_of_nodes(spec: NodeSpec, names: Iterable[str]) -> tuple[Policy, ...]:
-    """Return the policies of workers among these names, with the rules of this version.
+def current_node_policies(spec: NodeSpec, names: Iterable[str]) -> tuple[Policy, ...]:
+    """Return the workers' policies among these policy names, with the rules of this release.
 
-    What an older version has put into Consul is brought up to date by them.
+    They are used to update what an older release has written to Consul.
     """
     prefix = node_policy(spec, "").name
     policies = []
@@ -126,30 +127,30 @@ def policies_of_nodes(spec: NodeSpec, names: Iterable[str]) -> tuple[Policy, ...
 
 
 def engine_policy(spec: Spec, node: str, *, is_server: bool) -> Policy:
-    """Return what a node's Engine and Swarm containers may do: keep networks and nodes in Consul.
+    """Return the policy that lets a node's Engine and Swarm containers store networks and nodes.
 
-    The leader's key names the manager to which the others pass their clients' commands, so no
-    worker may write it.
+    No worker may write the leader's key, because it names the manager to which the other managers
+    forward their clients' commands.
     """
     rules = (
-        *EVERYBODY,
+        *PUBLIC_READ_RULES,
         ("session", node, "write"),
         ("key_prefix", "docker/", "write"),
         ("key", membership.LEADER, "write" if is_server else "read"),
     )
-    return Policy(f"{OURS}-{spec.cluster}-engine-{node}", rules)
+    return Policy(f"{NAME_PREFIX}-{spec.cluster}-engine-{node}", rules)
 
 
 def engine_token(spec: NodeSpec, node: str, id_: str, secret: Secret | None = None) -> Token:
     """Return the token of a node's Engine; `id_` is a digest of its secret."""
     policy = engine_policy(spec, node, is_server=False)
-    return _token(spec, f"{ENGINE} {node} {id_}", policy.name, secret)
+    return _build_token(spec, f"{ENGINE_TOKEN_PREFIX} {node} {id_}", policy.name, secret)
 
 
-def _token(spec: NodeSpec, description: str, policy: str, secret: Secret | None) -> Token:
-    """Without a secret it serves to look for the token in Consul, which never tells secrets."""
+def _build_token(spec: NodeSpec, description: str, policy: str, secret: Secret | None) -> Token:
+    """Return one of our tokens. Lookups need no secret, because Consul lists none."""
     return Token(
-        accessor=accessor(spec, description),
+        accessor=accessor_id(spec, description),
         policies=(policy,),
         description=description,
         secret=secret,
@@ -157,47 +158,47 @@ def _token(spec: NodeSpec, description: str, policy: str, secret: Secret | None)
 
 
 def holder(token: Token) -> str:
-    """Return the worker whose own this token is; "" for any other token."""
-    words = token.description.split()
-    if len(words) != 5:
+    """Return the name of the worker whose node token this is; "" for any other token."""
+    parts = token.description.split()
+    if len(parts) != 5:
         return ""
-    first, generation, kind, node, _request = words
-    is_workers = first == OURS and generation != "engine" and kind == "node"
+    first, generation, kind, node, _request = parts
+    is_workers = first == NAME_PREFIX and generation != "engine" and kind == "node"
     return node if is_workers else ""
 
 
 def engine_holder(token: Token) -> str:
-    """Return the node whose Engine's token this is; "" for any other token."""
-    words = token.description.split()
-    if len(words) != 4:
+    """Return the name of the node whose Engine has this token; "" for any other token."""
+    parts = token.description.split()
+    if len(parts) != 4:
         return ""
-    *first_words, node, _request = words
-    is_engines = first_words == ENGINE.split()
+    *prefix, node, _request = parts
+    is_engines = prefix == ENGINE_TOKEN_PREFIX.split()
     return node if is_engines else ""
 
 
 def shared_tokens(spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki) -> tuple[Token, ...]:
-    """Return the tokens that derive from the secrets and that servers have to put into Consul.
+    """Return the tokens that derive from the secrets, and that servers have to create in Consul.
 
-    Consul itself makes the servers' token that is in use, from `acl.tokens.master`. The next one is
-    put there while it is spread.
+    Consul itself creates the current server token, from `acl.tokens.master`. The next one is
+    created during the `spread` phase of a rotation.
     """
     seeds = server_secrets.seeds("tokens")
     tokens = []
     for seed in seeds:
-        policy_by_kind = {"enrolment": f"{OURS}-{spec.cluster}-enrolment"}
+        policy_by_kind = {"enrolment": f"{NAME_PREFIX}-{spec.cluster}-enrolment"}
         if seed != seeds[0] and server_secrets.phase == "spread":
             policy_by_kind["server"] = MANAGEMENT
         generation = secrets.generation(pki, seed)
         for kind, policy in policy_by_kind.items():
             secret = secrets.token(pki, seed, f"{kind} token")
-            tokens.append(_token(spec, f"{OURS} {generation} {kind}", policy, secret))
+            tokens.append(_build_token(spec, f"{NAME_PREFIX} {generation} {kind}", policy, secret))
     return tuple(tokens)
 
 
-def accessor(spec: NodeSpec, description: str) -> str:
-    """Return the accessor of a token: the same on every server, so that it is made only once."""
-    return str(uuid.uuid5(_NAMESPACE, f"{spec.cluster} {description}"))
+def accessor_id(spec: NodeSpec, description: str) -> str:
+    """Return a token's accessor ID. All servers derive the same, so it is created only once."""
+    return str(uuid.uuid5(_ACCESSOR_NAMESPACE, f"{spec.cluster} {description}"))
 
 
 def forgotten(
@@ -207,15 +208,16 @@ def forgotten(
     tokens: Tokens,
     policies: Iterable[str],
 ) -> list[Change]:
-    """Return what takes a node's name from it, so that another machine can ask for tokens under it.
+    """Return the changes that release a node's name, so that another machine can get tokens for it.
 
-    In this order: without its token it does not ask again, and a server that finds no request makes
-    its Engine's token no more. What says that it is to be forgotten goes last.
+    The order matters. Without its token the node cannot write another request, and without a
+    request no server creates its Engine's token again. The keys that say that the node is to be
+    forgotten are deleted last.
     """
     keys = Keys(spec.key_prefix)
     request_keys = (keys.first_request(node), keys.engine_request(node))
     requests = tuple(key for key in request_keys if key in entries)
-    remaining = _remaining_keys(keys, node, entries)
+    remaining = _other_node_keys(keys, node, entries)
     node_tokens = [token for token in tokens.values() if holder(token) == node]
     engine_tokens = [token for token in tokens.values() if engine_holder(token) == node]
     own_policies = (
@@ -235,8 +237,8 @@ def forgotten(
     return changes
 
 
-def _remaining_keys(keys: Keys, node: str, entries: Entries) -> tuple[str, ...]:
-    """What Consul's KV has of a node beside its requests; that it is gone comes last."""
+def _other_node_keys(keys: Keys, node: str, entries: Entries) -> tuple[str, ...]:
+    """Return a node's KV keys other than its requests; the one that says it is gone comes last."""
     own_prefix = keys.of_node(node)
     request_key = keys.engine_request(node)
     last_keys = (
@@ -254,29 +256,29 @@ def _delete_tokens(tokens: Iterable[Token]) -> list[Change]:
     return [DeleteToken(token.accessor, token.description) for token in tokens]
 
 
-def stale(
+def stale_tokens(
     spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki, tokens: Tokens
 ) -> Iterator[Token]:
-    """Yield the tokens of generations that are no longer accepted: shared ones and workers'."""
+    """Yield the shared and workers' tokens of generations that are no longer accepted."""
     seeds = server_secrets.seeds("tokens")
     generations = {secrets.generation(pki, seed) for seed in seeds}
-    # The one that Consul made itself is the old one, if ours in use is another.
+    # The token that Consul created itself is outdated if our current server token exists, too.
     was_replaced = False
     if len(generations) == 1:
         [generation] = generations
-        server_token = accessor(spec, f"{OURS} {generation} server")
+        server_token = accessor_id(spec, f"{NAME_PREFIX} {generation} server")
         was_replaced = server_token in tokens
     for token in tokens.values():
-        words = token.description.split()
-        # An owner's own may be described in the same words; its accessor is another.
-        is_ours = token.accessor == accessor(spec, " ".join(words[:4])) and words[1] != "engine"
+        parts = token.description.split()
+        # An operator's token may have the same description, but it has another accessor ID.
+        is_ours = token.accessor == accessor_id(spec, " ".join(parts[:4])) and parts[1] != "engine"
         is_consuls = token.description in MASTER and token.policies == (MANAGEMENT,)
-        is_old = is_ours and words[1] not in generations
+        is_old = is_ours and parts[1] not in generations
         if is_old or (is_consuls and was_replaced):
             yield token
 
 
-def living_member(members: Iterable[Member], name: str) -> Member | None:
+def find_live_member(members: Iterable[Member], name: str) -> Member | None:
     """Return the member of this name that is alive, if there is one."""
     for member in members:
         if member.name == name and member.alive:
@@ -286,28 +288,35 @@ def living_member(members: Iterable[Member], name: str) -> Member | None:
 
 @dataclass(frozen=True)
 class AccessState:
-    """This node's secrets and tokens, and what Consul holds of the cluster's."""
+    """This node's secrets and tokens, and the cluster's secrets and tokens in Consul."""
 
     node: str
     loaded: LoadedSecrets | None = None  # None where security is off
     entries: Entries = field(default_factory=dict)  # below the cluster's prefix
     own_tokens: NodeTokens | None = None
-    is_applied: bool = False  # Consul and this program use the secrets and tokens that are here
-    is_port_ready: bool = True  # and so does the Engine's port with their CAs
-    newer: Secret | None = None  # a later text of secrets.json, from Consul
-    problem: str = ""  # with that text
+    are_secrets_in_use: bool = False  # by Consul and by this program
+    is_engine_port_up_to_date: bool = True  # it uses the CAs of these secrets
+    newer_secrets: Secret | None = None  # a newer text of secrets.json, from Consul
+    problem: str = ""  # why the secrets in Consul cannot be used
     # Read on a server alone:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
-    requests: token_requests.OpenRequests = token_requests.OpenRequests()
+    requests: token_requests.OpenTokenRequests = token_requests.OpenTokenRequests()
+
+
+@dataclass(frozen=True)
+class _PublishedSecrets:
+    """The part of the workers' secrets in Consul that says whether they are up to date."""
+
+    serial: int
 
 
 def observe(spec: NodeSpec, host: Host) -> AccessState:
-    """Read this node's secrets and the cluster's record; on a server, also who asks for a token."""
+    """Read this node's secrets and the cluster's KV entries; on a server also token requests."""
     node = host.network.hostname()
     if not spec.is_secured:
         return AccessState(node)
-    loaded, own_tokens = read(spec, host)
+    loaded, own_tokens = read_node_secrets(spec, host)
     # Tokens before requests: the step `signing` reads in this order too, and deletes a token whose
     # request is not there.
     tokens: Tokens = {}
@@ -322,11 +331,11 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
         loaded,
         entries,
         own_tokens,
-        is_applied=_is_applied(host, loaded, node_token),
-        is_port_ready=not was_rotated or engine_port.is_up_to_date(spec, host, loaded),
+        are_secrets_in_use=_are_secrets_in_use(host, loaded, node_token),
+        is_engine_port_up_to_date=not was_rotated or engine_port.is_up_to_date(spec, host, loaded),
     )
 
-    key = _published_key(spec)
+    key = _published_secrets_key(spec)
     if key in entries:
         text = entries[key].value
         try:
@@ -334,7 +343,7 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
         except SpecError as error:
             return replace(state, problem=error.message)
         if published.serial > loaded.secrets.serial:
-            return replace(state, newer=secrets.dump(published))
+            return replace(state, newer_secrets=secrets.dump(published))
 
     if not isinstance(loaded.secrets, ServerSecrets):
         return state
@@ -343,32 +352,21 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
     return replace(state, members=members, tokens=tokens, requests=requests)
 
 
-def _published_key(spec: NodeSpec) -> str:
-    """Where rotated secrets stand for this node's role."""
+def _published_secrets_key(spec: NodeSpec) -> str:
+    """Return the KV key at which rotated secrets are published for this node's role."""
     keys = Keys(spec.key_prefix)
     return keys.state if spec.is_server else keys.for_workers
 
 
-def _is_applied(host: Host, loaded: LoadedSecrets, node_token: Secret | None) -> bool:
-    """Whether the step `secrets` has written these, and Consul has read them."""
+def _are_secrets_in_use(host: Host, loaded: LoadedSecrets, node_token: Secret | None) -> bool:
+    """Whether the step `secrets` has written these to Consul's files, and Consul has reloaded."""
     expected_token = node_token or loaded.keys.enrolment
-    expected = (loaded.secrets.serial, expected_token)
-    text = host.files.read(paths.CONSUL_TOKENS)
-    if serial_and_token(text) != expected:
+    written = records.parse(TokensFile, host.files.read(paths.CONSUL_TOKENS))
+    if written is None or written.serial != loaded.secrets.serial:
         return False
-    is_reload_due = host.files.exists(paths.CONSUL_RELOAD_PENDING)
-    return not is_reload_due
-
-
-def serial_and_token(text: str | None) -> tuple[int, Secret] | None:
-    """The two in CONSUL_TOKENS, or in secrets.json, which has no token; None for any other text."""
-    try:
-        data = json_text.parse(text or "")
-        token = str(data.get("token", ""))
-        serial = int(data["serial"])
-        return serial, Secret(token)
-    except (ValueError, TypeError, KeyError, AttributeError):
-        return None
+    if Secret(written.token) != expected_token:
+        return False
+    return not PendingReload.observe(host, paths.CONSUL_RELOAD_PENDING).is_pending
 
 
 def diff(spec: NodeSpec, state: AccessState) -> Plan:
@@ -379,24 +377,24 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
     if state.problem:
         return block(
             state.problem,
-            fix=f"nodeagent consul kv delete {_published_key(spec)}, on a server: its own file "
-            "counts",
+            fix=f"nodeagent consul kv delete {_published_secrets_key(spec)}, on a server: its own "
+            "file counts",
         )
-    if state.newer is not None:
-        return change(WriteSecret(paths.SECRETS, state.newer))
+    if state.newer_secrets is not None:
+        return change(WriteSecret(paths.SECRETS, state.newer_secrets))
 
     keys = Keys(spec.key_prefix)
     own_tokens = state.own_tokens
     node_secrets = state.loaded.secrets
     if isinstance(node_secrets, WorkerSecrets) and not _is_admitted(own_tokens, node_secrets):
-        return _get_token(state, keys, node_secrets, own_tokens)
-    if not state.is_applied:
+        return _request_token(state, keys, node_secrets, own_tokens)
+    if not state.are_secrets_in_use:
         return wait("Consul to use this node's new keys")
 
     changes: list[Change] = []
     if isinstance(node_secrets, ServerSecrets):
-        changes += _serve(spec, state, keys, node_secrets)
-    changes += _tell_serial(state, keys, node_secrets.serial)
+        changes += _server_changes(spec, state, keys, node_secrets)
+    changes += _report_serial(state, keys, node_secrets.serial)
     if changes:
         return change(*changes)
     if not spec.is_server:
@@ -413,10 +411,10 @@ def _is_admitted(own_tokens: NodeTokens, worker_secrets: WorkerSecrets) -> bool:
     return own_tokens.in_use == generation and generation in own_tokens.tokens
 
 
-def _get_token(
+def _request_token(
     state: AccessState, keys: Keys, worker_secrets: WorkerSecrets, own_tokens: NodeTokens
 ) -> Plan:
-    """Ask for a token, by that of the user-data or by the one that this node has had so far."""
+    """Request this worker's token, with the enrolment token or with its previous token."""
     generation = worker_secrets.generation
     if generation not in own_tokens.tokens:
         return wait("this node's new token to be created")
@@ -454,56 +452,56 @@ def _get_token(
     return wait("a server to admit this node to Consul")
 
 
-def _tell_serial(state: AccessState, keys: Keys, serial: int) -> Iterator[Change]:
-    """Say which secrets this node uses, so that a rotation knows how far it has come."""
+def _report_serial(state: AccessState, keys: Keys, serial: int) -> Iterator[Change]:
+    """Report which secrets this node uses, so that a rotation can follow its progress."""
     key = keys.applied(state.node)
     applied = state.entries.get(key, ABSENT)
-    if serial and state.is_port_ready and applied.value != str(serial):
-        reason = f"tell the cluster that this node uses its secrets no. {serial}"
+    if serial and state.is_engine_port_up_to_date and applied.value != str(serial):
+        reason = f"report that this node uses the cluster's secrets no. {serial}"
         yield UpdateRecord(key, str(serial), applied.index, reason)
 
 
-def _serve(
+def _server_changes(
     spec: NodeSpec, state: AccessState, keys: Keys, server_secrets: ServerSecrets
 ) -> Iterator[Change]:
-    """Do a server's part for the others: keep its name, answer requests, publish new secrets."""
+    """Yield a server's changes: reserve its name, answer requests, and publish new secrets."""
     own_key = keys.server(state.node)
     if own_key not in state.entries:
         yield UpdateRecord(own_key, state.node, 0, "reserve this server's name")
-    yield from state.requests.notes
-    yield from _answers(spec, state, keys)
-    yield from _rights_for_containers(spec, state.tokens)
+    yield from state.requests.marker_writes
+    yield from _answer_requests(spec, state, keys)
+    yield from _add_containers_policy(spec, state.tokens)
     entry = state.entries.get(keys.for_workers, ABSENT)
-    published = serial_and_token(entry.value)
-    published_serial = published[0] if published else 0
+    published = records.parse(_PublishedSecrets, entry.value)
+    published_serial = published.serial if published else 0
     if server_secrets.serial > published_serial:
         yield PublishWorkerSecrets(keys.for_workers, server_secrets, spec, entry.index)
 
 
-def _answers(spec: NodeSpec, state: AccessState, keys: Keys) -> Iterator[Change]:
-    """Answer each request: with a token and its policy, or with why there is none."""
+def _answer_requests(spec: NodeSpec, state: AccessState, keys: Keys) -> Iterator[Change]:
+    """Answer each request with a token and its policy, or with the reason for refusing it."""
     holders = {holder(token) for token in state.tokens.values()}
     for request in state.requests.to_answer:
         node = request.node
-        name = f"{OURS} {request.content.generation} node {node}"
+        name = f"{NAME_PREFIX} {request.content.generation} node {node}"
         description = f"{name} {request.content.id}"
-        token_accessor = accessor(spec, name)  # one token for each name and generation
+        token_accessor = accessor_id(spec, name)  # one token for each name and generation
         present = state.tokens.get(token_accessor)
         is_name_taken = present is not None
         has_token = present is not None and present.description == description
         answer = ADMITTED
         if not has_token:
-            answer = _refusal(state, keys, request, holders, is_name_taken=is_name_taken)
+            answer = _decide_admission(state, keys, request, holders, is_name_taken=is_name_taken)
         if answer == request.content.answer:
             continue  # the worker has it already
         if answer == ADMITTED and not has_token:
-            assert request.made_up is not None
+            assert request.unsealed_secret is not None
             policy = node_policy(spec, node)
             token = Token(
                 token_accessor,
-                policies=(policy.name, *_containers_policies(spec)),
+                policies=(policy.name, *_containers_policy_names(spec)),
                 description=description,
-                secret=secrets.node_token(request.made_up, node),
+                secret=secrets.node_token(request.unsealed_secret, node),
             )
             yield PutPolicy(policy)
             yield PutToken(token)
@@ -514,28 +512,31 @@ def _answers(spec: NodeSpec, state: AccessState, keys: Keys) -> Iterator[Change]
         yield UpdateRecord(request.key, answered.dump(), request.index, reason)
 
 
-def _containers_policies(spec: NodeSpec) -> tuple[str, ...]:
+def _containers_policy_names(spec: NodeSpec) -> tuple[str, ...]:
     """Return the names of the policies that workers need for their containers."""
     return () if spec.services == "off" else (containers_policy(spec).name,)
 
 
-def _rights_for_containers(spec: NodeSpec, tokens: Tokens) -> Iterator[Change]:
-    """Give workers the policy for their containers, which a token from an older server lacks."""
+def _add_containers_policy(spec: NodeSpec, tokens: Tokens) -> Iterator[Change]:
+    """Add the containers policy to workers' tokens that an older server created without it."""
     for token in tokens.values():
-        missing = set(_containers_policies(spec)).difference(token.policies)
+        missing = set(_containers_policy_names(spec)).difference(token.policies)
         if holder(token) and missing:
             yield PutToken(replace(token, policies=(*token.policies, *missing)))
 
 
-def _refusal(
+def _decide_admission(
     state: AccessState,
     keys: Keys,
-    request: ReceivedRequest,
+    request: ReceivedTokenRequest,
     holders: Collection[str],
     *,
     is_name_taken: bool,
 ) -> str:
-    """Why a request is refused; ADMITTED when it is not."""
+    """Return why a request is refused, or ADMITTED.
+
+    The text is stored in Consul, and servers of all releases compare it with their own answer.
+    """
     assert state.loaded is not None
     node = request.node
     is_first = request.key == keys.first_request(node)
@@ -546,7 +547,7 @@ def _refusal(
     is_server = any(member.server for member in state.members if member.name == node)
     if is_server or keys.server(node) in state.entries:
         return f"{node} is the name of a server"
-    if request.made_up is None:
+    if request.unsealed_secret is None:
         return "it asks the servers of another cluster"
     return ADMITTED
 

@@ -1,11 +1,11 @@
-"""Consul's configuration on a node, and the container that it runs in.
+"""Renders Consul's configuration for a node, and defines the container that it runs in.
 
-`render` is what a fresh node gets. `render_for` is what this node is to have: it keeps a difference
-that is not worth a restart of a running Consul. Keys, tokens and recursors stand in files of their
-own beside it, which Consul reads again on a reload.
+`render` returns what a new node gets. `render_for_node` returns what this node should have, which
+keeps differences that are not worth a restart of a running Consul. Keys, tokens and recursors are
+in separate files in the same directory, which Consul reads again on a reload.
 
-One text has to suit every Consul since 1.8, and a Consul refuses to start over a key that it does
-not know.
+The same text has to suit every Consul since 1.8, and Consul refuses to start if there is a key that
+it does not know.
 """
 
 from __future__ import annotations
@@ -30,19 +30,20 @@ CONTAINER = "consul"
 CONTAINER_CONFIG = "/consul/config"  # where the container sees its configuration
 SYSTEM_DOCKER = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"  # for commands that people copy
 
-# How often Consul tries to join others, and how often where it asks a cloud for them.
-# DigitalOcean answers 250 requests a minute and 5,000 an hour for each token, and each of a
-# cluster's new machines asks (https://docs.digitalocean.com/reference/api/).
+# Consul's `retry_interval`, without and with cloud auto-join. DigitalOcean allows 250 requests a
+# minute and 5,000 an hour for each token, and every new machine of a cluster sends them
+# (https://docs.digitalocean.com/reference/api/).
 JOIN_INTERVAL = "500ms"
-CLOUD_INTERVAL = "15s"
+CLOUD_JOIN_INTERVAL = "15s"
 
-# 1.21.5 refuses keys with a colon, as classic Swarm and its Engines have them; 1.22 does not.
-_ALLOWS_COLONS = "disable_http_unprintable_char_filter"
-# What a Consul reads when its cluster begins, and never again.
-_FOR_THE_BEGINNING = ("bootstrap_expect", "autopilot")
+# Consul 1.21.5 rejects KV keys with a colon, which classic Swarm and its Engines use. 1.22 does
+# not.
+_ALLOW_COLONS_KEY = "disable_http_unprintable_char_filter"
+# Consul reads these keys when its cluster is bootstrapped, and never again.
+_BOOTSTRAP_KEYS = ("bootstrap_expect", "autopilot")
 
 
-def render(spec: NodeSpec, address: str, hostname: str, *, answers_names: bool = False) -> str:
+def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = False) -> str:
     """Return Consul's configuration, with keys that 1.8 and current versions both accept.
 
     A server never lists itself in `retry_join`: a join to itself would count as success, and the
@@ -58,10 +59,10 @@ def render(spec: NodeSpec, address: str, hostname: str, *, answers_names: bool =
         "bind_addr": address,
         "advertise_addr": address,
         "client_addr": "127.0.0.1",
-        "ports": _ports(spec),
+        "ports": _port_settings(spec),
         "data_dir": "/consul/data" if in_container else str(paths.CONSUL_DATA),
         "retry_join": [entry for entry in others if not is_name(entry)],
-        "retry_interval": CLOUD_INTERVAL if asks_cloud(spec) else JOIN_INTERVAL,
+        "retry_interval": CLOUD_JOIN_INTERVAL if uses_cloud_auto_join(spec) else JOIN_INTERVAL,
         # A reboot is not a departure.
         "leave_on_terminate": False,
         "skip_leave_on_interrupt": True,
@@ -70,24 +71,26 @@ def render(spec: NodeSpec, address: str, hostname: str, *, answers_names: bool =
         "dns_config": {"enable_additional_node_meta_txt": False},
         "disable_update_check": True,
     }
-    if answers_names:
-        # Without recursors: it refuses other names, and who asked goes on to the next server.
+    if serves_dns:
+        # Without recursors Consul refuses other names, and the client tries its next DNS server.
         config["addresses"] = {"dns": dns.ADDRESS}
         config["ports"]["dns"] = dns.PORT
     if spec.is_server:
         config["bootstrap_expect"] = spec.servers
-        # A dead server keeps its vote until another takes its place: two of three would otherwise
-        # soon be two of two. Later changes come by the step `members`: no restart is for these two.
+        # A dead server keeps its vote until it is replaced; otherwise two of three would soon be
+        # two of two. The step `members` makes later changes, so these two keys never cause a
+        # restart.
         config["autopilot"] = {"min_quorum": spec.servers}
     if spec.is_secured:
-        config |= _security(config_directory(spec))
-    if consul_versions.requested(spec.consul) == (1, 21) and spec.swarm.mode != "native":
-        config[_ALLOWS_COLONS] = True
+        config |= _security_settings(config_directory(spec))
+    if consul_versions.requested_version(spec.consul) == (1, 21) and spec.swarm.mode != "native":
+        config[_ALLOW_COLONS_KEY] = True
     return as_json(config)
 
 
-def _ports(spec: NodeSpec) -> dict[str, int]:
-    ports = {"serf_wan": -1}  # one datacenter; a port that nobody needs
+def _port_settings(spec: NodeSpec) -> dict[str, int]:
+    """Return the `ports` section, which applies the spec's `consul.port_offset`."""
+    ports = {"serf_wan": -1}  # with one datacenter, the WAN port is not needed
     if not paths.CONSUL_OFFSET:
         return ports
     ports |= {
@@ -96,16 +99,16 @@ def _ports(spec: NodeSpec) -> dict[str, int]:
         "http": paths.CONSUL_HTTP_PORT,
         "dns": paths.CONSUL_DNS_PORT,
     }
-    if spec.is_server and (consul_versions.requested(spec.consul) or (1, 14)) >= (1, 14):
+    if spec.is_server and (consul_versions.requested_version(spec.consul) or (1, 14)) >= (1, 14):
         ports["grpc_tls"] = paths.CONSUL_GRPC_TLS_PORT
     return ports
 
 
-def _security(directory: str) -> dict[str, Any]:
-    """Return what keeps out whoever is no member, and gives a member what its token allows.
+def _security_settings(directory: str) -> dict[str, Any]:
+    """Return the TLS and ACL settings, which keep non-members out and limit members by token.
 
-    The names are those of 1.8, which newer versions map to their own. Keys and tokens stand in
-    keys.json beside it. There is no second CA, Connect's, to have certificates from
+    The names are those of 1.8, which newer versions map to their own. Keys and tokens are in
+    keys.json. Connect is off, so there is no second CA that could issue certificates
     (docs/decisions/0007).
     """
     return {
@@ -116,97 +119,101 @@ def _security(directory: str) -> dict[str, Any]:
         "cert_file": f"{directory}/{paths.CONSUL_CERTIFICATE.name}",
         "key_file": f"{directory}/{paths.CONSUL_CERTIFICATE.name}",
         "connect": {"enabled": False},
-        # An outage of the servers is not one of what they had allowed before.
+        # While the servers are down, what they allowed before stays allowed.
         "acl": {"enabled": True, "default_policy": "deny", "down_policy": "extend-cache"},
     }
 
 
-def render_for(spec: NodeSpec, state: ConsulState) -> str:
-    """Return the configuration for this node.
+def render_for_node(spec: NodeSpec, state: ConsulState) -> str:
+    """Return the configuration that this node should have.
 
-    That is the one which is there, where the difference is no reason to restart a running Consul.
+    That is the present one if the difference is no reason to restart a running Consul.
     """
-    current = _render_beside(spec, state)
+    current = _render_keeping_bootstrap_keys(spec, state)
     if state.config in (None, current):
         return current
-    allowing_colons = as_json({**json_text.parse(current), _ALLOWS_COLONS: True})
-    if state.config == allowing_colons:  # an upgrade needs it no more
+    allowing_colons = as_json({**json_text.parse(current), _ALLOW_COLONS_KEY: True})
+    if state.config == allowing_colons:  # left from before an upgrade, and not worth a restart
         return allowing_colons
-    older = _as_older_releases(current)
-    if state.config != older or _refuses_colons(state):
+    older = _as_older_releases_write_it(current)
+    if state.config != older or _rejects_classic_swarm_keys(state):
         return current
-    return older if _runs_with(spec, state, older) else current
+    return older if _was_started_by_older_release(spec, state, older) else current
 
 
-def _runs_with(spec: NodeSpec, state: ConsulState, config: str) -> bool:
+def _was_started_by_older_release(spec: NodeSpec, state: ConsulState, config: str) -> bool:
     """Whether a Consul runs here that an older release has started with this configuration."""
     if spec.consul.runtime == "binary":
         return state.unit.is_active
     if state.container is None:
         return False
-    older = container(spec, config, answers_names=state.answers_names, has_tmp=False)
+    older = container_definition(spec, config, serves_dns=state.serves_dns, has_tmp=False)
     return state.container.definition == older.definition
 
 
-def _render_beside(spec: NodeSpec, state: ConsulState) -> str:
-    """Return the configuration, with what a cluster that has begun began with.
+def _render_keeping_bootstrap_keys(spec: NodeSpec, state: ConsulState) -> str:
+    """Render the configuration, but keep the _BOOTSTRAP_KEYS of a cluster that is bootstrapped.
 
-    Another number of servers in the spec would otherwise restart every server's Consul, for keys
+    Otherwise another number of servers in the spec would restart every server's Consul, for keys
     that it does not read any more.
     """
-    text = render(spec, state.address, state.hostname, answers_names=state.answers_names)
+    text = render(spec, state.address, state.hostname, serves_dns=state.serves_dns)
     try:
         present = json_text.parse(state.config or "")
-        began_with = {name: present[name] for name in _FOR_THE_BEGINNING if name in present}
+        bootstrap_values = {name: present[name] for name in _BOOTSTRAP_KEYS if name in present}
     except (ValueError, TypeError):
         return text
-    has_begun = state.is_formed or began_with.get("bootstrap_expect") == spec.servers
-    if not (spec.is_server and has_begun):
+    is_bootstrapped = (
+        state.has_joined_swarm or bootstrap_values.get("bootstrap_expect") == spec.servers
+    )
+    if not (spec.is_server and is_bootstrapped):
         return text
     config: dict[str, Any] = {}
     for name, value in json_text.parse(text).items():
-        if name in began_with:
-            config[name] = began_with[name]
-        elif name not in _FOR_THE_BEGINNING:
+        if name in bootstrap_values:
+            config[name] = bootstrap_values[name]
+        elif name not in _BOOTSTRAP_KEYS:
             config[name] = value
     return as_json(config)
 
 
-def _as_older_releases(text: str) -> str:
-    """Return what releases up to 0.1.0 write, with which a Consul may run."""
+def _as_older_releases_write_it(text: str) -> str:
+    """Return this configuration as releases up to 0.1.0 write it; Consul may still be using it."""
     config = json_text.parse(text)
-    config.pop(_ALLOWS_COLONS, None)
+    config.pop(_ALLOW_COLONS_KEY, None)
     config["retry_interval"] = JOIN_INTERVAL
     return as_json(config)
 
 
-def _refuses_colons(state: ConsulState) -> bool:
-    """Whether a classic Swarm cannot work with this Consul as older releases configure it."""
+def _rejects_classic_swarm_keys(state: ConsulState) -> bool:
+    """Whether this Consul, as older releases configure it, rejects a classic Swarm's KV keys."""
     if state.agent is None or not state.is_classic:
         return False
     patch = re.match(r"1\.21\.(\d+)", state.agent.version)
     return patch is not None and int(patch[1]) >= 5
 
 
-def recursors(state: ConsulState, version: str) -> str | None:
-    """Return the file with the servers that Consul asks for other names; None for no file.
+def render_recursors(state: ConsulState, version: str) -> str | None:
+    """Return the text of recursors.json, Consul's upstream DNS servers; None for no file.
 
-    Without it, Consul refuses other names, and who asked goes on to the next server. It does not
-    refuse the names of addresses, which therefore need it.
+    Without the file Consul refuses other names, and the client tries its next DNS server. But newer
+    versions do not refuse reverse lookups, so these need recursors.
     """
-    answers_itself = consul_versions.is_at_least(version, consul_versions.ANSWERS_FOR_ADDRESSES)
-    if not state.answers_names or not state.forwarders or not answers_itself:
+    answers_reverse_lookups = consul_versions.is_at_least(
+        version, consul_versions.ANSWERS_REVERSE_LOOKUPS
+    )
+    if not state.serves_dns or not state.forwarders or not answers_reverse_lookups:
         return None
     return as_json({"recursors": list(state.forwarders)})
 
 
-def container(
-    spec: NodeSpec, config: str, *, answers_names: bool = False, has_tmp: bool = True
+def container_definition(
+    spec: NodeSpec, config: str, *, serves_dns: bool = False, has_tmp: bool = True
 ) -> Container:
-    """Return how Consul's container is made.
+    """Return the definition of Consul's container.
 
-    It sees the host's network and its own directories. In `/tmp` it makes the snapshots that it is
-    asked for; containers of older releases have none.
+    It sees the host's network and its own directories. Consul creates snapshots in `/tmp`, which
+    the containers of older releases lack.
     """
     binds = [
         f"{paths.CONSUL_CONFIG.parent}:{CONTAINER_CONFIG}:ro",
@@ -222,23 +229,23 @@ def container(
         command=("agent", f"-config-dir={CONTAINER_CONFIG}"),
         binds=tuple(binds),
         config_sha256=config_digest.hexdigest(),
-        capabilities=("NET_BIND_SERVICE",) if answers_names else (),  # for port 53
+        capabilities=("NET_BIND_SERVICE",) if serves_dns else (),  # for port 53
     )
 
 
 def config_directory(spec: NodeSpec) -> str:
-    """Return where Consul finds its configuration, as it sees it."""
+    """Return the path of the configuration directory as Consul sees it."""
     in_container = spec.consul.runtime == "container"
     return CONTAINER_CONFIG if in_container else str(paths.CONSUL_CONFIG.parent)
 
 
 def archive_path(spec: NodeSpec) -> Path:
-    """Return where the archive with Consul's image or program lies, once its digest is checked."""
+    """Return where the archive of Consul's image or binary is stored once it is verified."""
     return paths.IMAGES / (spec.consul.sha256 or "none")
 
 
-def asks_cloud(spec: NodeSpec) -> bool:
-    """Whether Consul is to find servers in a cloud's list of machines."""
+def uses_cloud_auto_join(spec: NodeSpec) -> bool:
+    """Whether `join` has a cloud auto-join entry."""
     return len(server_names(spec.join)) < len(spec.join)
 
 

@@ -1,11 +1,12 @@
-"""What runs a node's Consul where the spec says `consul.runtime: container`.
+"""Chooses what runs a node's Consul where the spec says `consul.runtime: container`.
 
-A classic Swarm has containers of its own, and so an Engine for them, the System Engine, which runs
-Consul, too. Else systemd runs the program out of the image, and a second Docker daemon is spared.
+A classic Swarm has containers of its own, and therefore an Engine for them, the System Engine,
+which also runs Consul. On other nodes systemd runs the binary from the image, which saves a second
+Docker daemon.
 
-A Consul that the System Engine runs already is not restarted for that, because a server may lead
-the cluster: it goes over with the machine's next boot. An older nodeagent knows only that Engine.
-When it starts it, `DROP_IN` has Consul end under systemd and begin there.
+A Consul that already runs in the System Engine is not restarted for this, because a server may be
+the cluster's leader: it moves to systemd at the machine's next boot. An older nodeagent can run
+Consul only in the System Engine. When it starts that, `DROP_IN` stops Consul's own unit.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.swarm import mode
 
-# The image's archive, named by its digest, is loaded, so that it takes no registry to go back.
+# It also loads the image's archive, which is named by its digest, so that a downgrade needs no
+# registry.
 DROP_IN = f"""\
 # Written by nodeagent, which runs Consul under systemd here. Whoever starts the System
 # Engine, as older releases do, has Consul run in it until the next boot.
@@ -29,28 +31,34 @@ ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
 
 
 def choose(spec: Spec, host: Host) -> Spec:
-    """Return the spec with `unit` for Consul's runtime where systemd is to run an image's."""
+    """Return the spec with the runtime `unit` if systemd is to run the image's binary."""
     if spec.consul.runtime != "container" or _is_in_system_engine(spec, host):
         return spec
     return spec.with_consul_under_systemd()
 
 
 def _is_in_system_engine(spec: Spec, host: Host) -> bool:
+    """Whether the System Engine is to run Consul, at least until the next boot."""
     starts_at_boot = host.files.exists(paths.SYSTEM_ENGINE_AT_BOOT)
-    return starts_at_boot or host.files.exists(paths.CONSUL_IN_ENGINE) or stays(spec, host)
+    return (
+        starts_at_boot
+        or host.files.exists(paths.CONSUL_IN_ENGINE)
+        or stays_in_system_engine(spec, host)
+    )
 
 
-def stays(spec: Spec, host: Host) -> bool:
+def stays_in_system_engine(spec: Spec, host: Host) -> bool:
     """Whether Consul belongs in the System Engine, and not only until the next boot."""
-    can_be_classic = not mode.why_not(host)  # asked first, because the answer costs nothing
+    can_be_classic = not mode.why_not(host)  # checked first, because it is cheap
     is_classic = can_be_classic and mode.decide(spec, host).is_classic
     return is_classic or needs_its_image(host, spec.consul.image)
 
 
 def missing_drop_in(spec: Spec, host: Host) -> WriteFile | None:
-    """Return the change that writes DROP_IN, where an agent with this spec would make it.
+    """Return the change that writes DROP_IN, if an agent with this spec would make it.
 
-    systemd has to read all its units for it, which `install` and `bake` spare the agent.
+    The drop-in needs a daemon-reload, which `install` and `bake` save the agent by writing it
+    early.
     """
     is_there = host.files.read(paths.SYSTEM_ENGINE_DROP_IN) == DROP_IN
     if is_there or choose(spec, host).consul.runtime != "unit":

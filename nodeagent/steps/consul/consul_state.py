@@ -1,6 +1,6 @@
-"""What the consul step knows of this node's Consul before it decides.
+"""The state that the step `consul` observes of this node's Consul.
 
-A module of its own, so that consul_config.py can read the state and consul.py can use both.
+It is a module of its own so that consul_config.py can read the state, and step.py can use both.
 """
 
 from __future__ import annotations
@@ -8,58 +8,70 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from nodeagent import paths
+from nodeagent.converge.grace_period import GracePeriod
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member, Unit
 from nodeagent.machine.protocols import Files
-from nodeagent.steps.consul.metadata_access import MetadataState
+from nodeagent.steps.consul.metadata_access import MetadataAccessState
 
-# Below it Consul, which runs on, soon keeps nothing of what the cluster decides, and says so only
-# in its log. So much a server since 1.20 takes for each piece of its log (hashicorp/raft-wal,
-# DefaultSegmentSize).
-LEAST_FREE_BYTES = 1 << 26
+# With less free disk space Consul keeps running, but soon stores none of the cluster's writes, and
+# says so only in its log. Since 1.20 a server allocates this much for each segment of its Raft log
+# (hashicorp/raft-wal, DefaultSegmentSize).
+MIN_FREE_BYTES = 1 << 26
 
 
 @dataclass(frozen=True)
 class ConsulState:
-    """Consul's files, what runs it, and what it says of itself."""
+    """Consul's files, the unit or container that runs it, and what it reports about itself."""
 
     address: str  # this node's cluster address
     hostname: str
-    agent: ConsulSelf | None  # None while it does not answer
-    config: str | None = field(repr=False)  # the configuration that is there
-    unit: Unit  # of the System Engine, or of Consul itself where systemd runs it
-    archive_is_here: bool  # the file with its image or its program
-    journal: tuple[str, ...] = ()  # of a unit that has failed
-    engine_answers: bool = False  # the System Engine
+    agent: ConsulSelf | None  # None while Consul does not answer
+    config: str | None = field(repr=False)  # the present text of consul.json
+    unit: Unit  # the System Engine's, or Consul's own where systemd runs it
+    has_spec_archive: bool  # the archive that consul.sha256 names is on this disk
+    journal: tuple[str, ...] = ()  # the unit's last lines, if it has failed
+    image_archive: Path | None = None  # named by the spec, or pulled by this node
+    is_archive_recorded: bool = True  # if not, it would be left behind when the image changes
+    members: tuple[Member, ...] = ()  # read only on a server that is to be upgraded
+    free_bytes: int = MIN_FREE_BYTES
+
+    # Where the System Engine runs Consul
+    system_engine_answers: bool = False
     has_image: bool = False
     container: ContainerState | None = None
-    stays: bool = True  # in the System Engine, also after the next boot
-    is_leaving: bool = False  # that Engine with the next boot, or could not be made ready for it
-    is_in_the_way: bool = False  # systemd runs it, though it is in that Engine until the next boot
-    archive: Path | None = None  # of the image, if there is one, whether the spec names it or not
-    is_archive_recorded: bool = True  # else it would stay when another image comes
-    program_of: str | None = None  # under systemd: what the installed program was made from
-    restart_pending: str | None = None  # under systemd: the run of the unit that is to end
-    drop_in: str | None = None  # under systemd: the System Engine's
-    metadata: MetadataState = MetadataState()  # under systemd: what Consul reaches
-    reload_pending: bool = False  # one of its files was written since it last read them
-    answers_names: bool = False  # on the machine's own address for DNS
-    forwarders: tuple[str, ...] = ()  # who is asked for other names, where it answers there
-    recursors: str | None = None  # the file that tells it of them
-    is_formed: bool = False  # it has been in a cluster's Swarm, whose Consul leads itself
-    is_classic: bool = False  # and that is a classic one
-    verdict: str | None = None  # Consul's own on a new configuration; "": valid, None: not asked
-    free_bytes: int = LEAST_FREE_BYTES
-    hung: str = ""  # who gave no answer: Consul or the System Engine; or Consul's other keys
-    hung_since: str | None = None  # the file CONSUL_HUNG, see patience.py
-    now_s: float = 0.0  # by the monotonic clock
-    is_long_off: bool = False  # Consul, by what it has written down itself
-    members: tuple[Member, ...] = ()  # asked for where a server is to get another version
+    stays: bool = True  # Consul belongs there, also after the next boot
+    is_leaving_system_engine: bool = False  # the move at the next boot is prepared, or has failed
+    has_conflicting_unit: bool = False  # Consul's own unit is active, too
+
+    # Where systemd runs Consul
+    binary_source: str | None = None  # the image or archive from which the binary was installed
+    invocation_to_restart: str | None = None  # of the unit; it has an older binary or configuration
+    system_engine_drop_in: str | None = None
+    metadata: MetadataAccessState = MetadataAccessState()
+
+    # DNS
+    serves_dns: bool = False  # Consul itself listens on dns.ADDRESS
+    forwarders: tuple[str, ...] = ()  # if so, the machine's DNS servers for other names
+    recursors: str | None = None  # the present text of recursors.json, which lists them
+
+    # The configuration
+    reload: PendingReload = PendingReload(paths.CONSUL_RELOAD_PENDING)
+    has_joined_swarm: bool = False  # so the cluster's Consul has been bootstrapped
+    is_classic: bool = False  # that Swarm is a classic one
+    validation_error: str | None = None  # of the new configuration; "": valid; None: not validated
+
+    # Faults
+    hang: str = ""  # one of step.py's CONSUL, SYSTEM_ENGINE and OUTDATED_KEYS; "" for none
+    hang_grace: GracePeriod = GracePeriod(paths.CONSUL_HUNG)
+    was_down_too_long: bool = False  # according to Consul's own server_metadata.json
 
 
-def private_text(files: Files, path: Path) -> str | None:
-    """Return the text of one of Consul's files; None, too, where it is not root's alone.
+def read_if_private(files: Files, path: Path) -> str | None:
+    """Return the text of one of Consul's files; None if it is missing or not private to root.
 
-    Consul cannot read it if it is another's, although it runs as root: it has no more rights in its
-    container than it needs. So the file is written again, as one that is missing.
+    Consul cannot read another user's file although it runs as root, because its container has only
+    the capabilities that it needs. Such a file is therefore written again, like a missing one.
     """
     return files.read(path) if files.is_private(path) else None

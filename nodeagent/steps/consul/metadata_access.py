@@ -1,12 +1,12 @@
-"""Whether systemd lets Consul reach the provider's metadata service.
+"""Lets Consul reach the provider's metadata service only where it needs to.
 
-Containers can have Consul ask for a page (features/services/health_checks.py), and at that service is the
-user-data with the cluster's keys. So nodeagent-consul.service denies it, and a drop-in takes that
-back where Consul cannot do without.
+Containers can make Consul request a URL (features/services/health_checks.py), and the metadata
+service holds the user-data with the cluster's keys. So nodeagent-consul.service denies access to
+it, and a drop-in lifts that where Consul cannot work without it.
 
-It takes cgroup v2, and a Consul that systemd runs itself: a container of the System Engine has a
-control group of its own. systemd 257 goes on denying what it has denied to a running process, also
-when it has read otherwise. So `install` writes the drop-in before systemd reads the unit.
+This requires cgroup v2, and a Consul that systemd runs directly: a container of the System Engine
+has a control group of its own. systemd 257 keeps denying an address to a running process even after
+a daemon-reload, so `install` writes the drop-in before systemd loads the unit.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change, DaemonReload, RemoveFile, WriteFile
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, change
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
@@ -23,9 +24,9 @@ from nodeagent.spec.value_types import AUTO_JOIN
 from nodeagent.steps.node.dns import RESOLV_CONF
 from nodeagent.steps.node.resolv_conf import servers_in
 
-# The clouds whose machines Consul cannot list without it, for it has the credentials, the region or
-# the project (hashicorp/go-discover, the folders below `provider`).
-CLOUDS = ("aws", "azure", "gce", "os")
+# For these clouds, auto-join gets the credentials, the region or the project from the metadata
+# service (hashicorp/go-discover, the folders below `provider`).
+CLOUDS_NEEDING_METADATA = ("aws", "azure", "gce", "os")
 DROP_IN = """\
 # Written by nodeagent: Consul needs the metadata service here, for the list of servers or for DNS.
 [Service]
@@ -34,35 +35,35 @@ IPAddressDeny=
 
 
 @dataclass(frozen=True)
-class MetadataState:
-    """What there is of the drop-in, and what speaks for it on this machine."""
+class MetadataAccessState:
+    """The drop-in, and whether this machine needs it for DNS."""
 
-    has_names: bool = False  # a DNS server of this machine is at the service's address
+    is_dns_server: bool = False  # resolv.conf names the metadata service's address
     drop_in: str | None = None
-    is_unread: bool = False  # systemd has not read the drop-in, or its removal
+    daemon_reload: PendingReload = PendingReload(paths.CONSUL_DROP_IN_PENDING)
 
 
-def observe(host: Host) -> MetadataState:
-    return MetadataState(
-        has_names=paths.METADATA_ADDRESS in servers_in(host.files.read(RESOLV_CONF)),
+def observe(host: Host) -> MetadataAccessState:
+    return MetadataAccessState(
+        is_dns_server=paths.METADATA_ADDRESS in servers_in(host.files.read(RESOLV_CONF)),
         drop_in=host.files.read(paths.CONSUL_DROP_IN),
-        is_unread=host.files.exists(paths.CONSUL_DROP_IN_PENDING),
+        daemon_reload=PendingReload.observe(host, paths.CONSUL_DROP_IN_PENDING),
     )
 
 
-def settle(spec: Spec, state: MetadataState) -> Plan | None:
-    """Return what is to be done before systemd does as it should; None if it does."""
+def update_drop_in(spec: Spec, state: MetadataAccessState) -> Plan | None:
+    """Return the plan that updates the drop-in and reloads systemd; None if neither is due."""
     write = due_write(spec, state)
     if write is not None:
-        return change(WriteFile(paths.CONSUL_DROP_IN_PENDING, "", 0o600), write)
-    if state.is_unread:
-        return change(DaemonReload(), RemoveFile(paths.CONSUL_DROP_IN_PENDING))
+        return change(*state.daemon_reload.after(write))
+    if state.daemon_reload.is_pending:
+        return change(*state.daemon_reload.finish(DaemonReload()))
     return None
 
 
-def due_write(spec: Spec, state: MetadataState) -> Change | None:
-    """Return what makes the drop-in right, which systemd has to read then; None if it is."""
-    is_needed = state.has_names or _asks_for_servers(spec)
+def due_write(spec: Spec, state: MetadataAccessState) -> Change | None:
+    """Return the change that updates the drop-in, without a daemon-reload; None if it is right."""
+    is_needed = state.is_dns_server or _auto_join_needs_metadata(spec)
     if is_needed and state.drop_in != DROP_IN:
         return WriteFile(paths.CONSUL_DROP_IN, DROP_IN, 0o644)
     if not is_needed and state.drop_in is not None:
@@ -70,7 +71,7 @@ def due_write(spec: Spec, state: MetadataState) -> Change | None:
     return None
 
 
-def _asks_for_servers(spec: Spec) -> bool:
-    """Whether Consul finds the servers in the list of such a cloud."""
+def _auto_join_needs_metadata(spec: Spec) -> bool:
+    """Whether `join` has a cloud auto-join entry that needs the metadata service."""
     clouds = [re.match(rf'{AUTO_JOIN}"?(\w+)', entry) for entry in spec.join]
-    return any(cloud is not None and cloud[1] in CLOUDS for cloud in clouds)
+    return any(cloud is not None and cloud[1] in CLOUDS_NEEDING_METADATA for cloud in clouds)

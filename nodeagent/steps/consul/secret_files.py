@@ -1,15 +1,15 @@
-"""The step `secrets`: this node's keys, tokens and certificate, in the files that Consul reads.
+"""The step `secrets`: writes this node's keys, tokens and certificate to the files Consul reads.
 
 `/etc/nodeagent/secrets.json` holds what the cluster's nodes share. The node adds a file with tokens
-that it makes itself, and a server also issues its own certificate. From these the step writes four
-files: the CAs, the certificate with its key, the gossip key with the tokens of Consul's agent, and
-the tokens that this program shows to Consul.
+that it creates itself, and a server also issues its own certificate. From these the step writes
+four files: the CAs, the certificate with its key, the gossip key with the tokens of Consul's agent,
+and the tokens that this program sends to Consul.
 
-They are not part of consul.json, because they change while Consul runs, and it reads them again on
-a reload, without a restart. This step only marks that a reload is due; the step `consul` does it.
+They are not part of consul.json, because they change while Consul runs, and a reload is enough for
+them. This step only marks the reload as pending; the step `consul` performs it.
 
-`diff` blocks, and changes nothing, while secrets.json is unusable, out of date or of another
-cluster. The steps after this one get the node's secrets from `read`.
+`diff` blocks, and changes nothing, while secrets.json is unusable, out of date or from another
+cluster. Later steps get the node's secrets from `read_node_secrets`.
 """
 
 from __future__ import annotations
@@ -20,20 +20,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.converge.changes import WriteFile, WriteSecret
+from nodeagent.converge.changes import WriteSecret
 from nodeagent.converge.cluster_changes import IssueCertificate, MakeNodeToken
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done
 from nodeagent.errors import HostError, Problem, Secret, SpecError
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Certificate
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import Keys, NodeTokens, Secrets, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
-from nodeagent.steps.consul.consul_state import private_text
+from nodeagent.steps.consul.consul_state import read_if_private
 
-_FILES = (
+_CONSUL_FILES = (
     paths.CONSUL_AUTHORITIES,
     paths.CONSUL_CERTIFICATE,
     paths.CONSUL_KEYS,
@@ -48,45 +49,55 @@ class LoadedSecrets:
     secrets: Secrets
     keys: Keys
     authorities: tuple[Certificate, ...]  # the cluster's CAs; the first one signs
-    generations: tuple[str, ...] = ()  # of the tokens that servers accept; a worker knows none
+    generations: tuple[str, ...] = ()  # of the tokens that servers accept; empty on a worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class TokensFile:
+    """The content of paths.CONSUL_TOKENS: the tokens that this program sends to Consul."""
+
+    recovery: str = field(default="", repr=False)  # for the local agent's own API
+    token: str = field(default="", repr=False)  # the node's own, or else the enrolment token
+    agent: str = field(default="", repr=False)  # the node's own; "" until it is admitted
+    serial: int  # of the secrets that these tokens belong to
 
 
 @dataclass(frozen=True)
 class SecretsState:
-    """What is on this machine; all but the first two fields stay empty where security is off."""
+    """The secrets on this machine. Where security is off, only the first two fields are set."""
 
     hostname: str
     now: float = 0.0  # in s since 1970
     problem: Problem | None = None  # why secrets.json cannot be used
     loaded: LoadedSecrets | None = None
     certificate: Certificate | None = None  # Consul's; None if it is missing or damaged
-    is_current: bool = False  # that certificate is signed by the CA that is in use
+    is_signed_by_current_ca: bool = False
     node_tokens: str | None = field(default=None, repr=False)  # the text of a NodeTokens
     files: Mapping[Path, str | None] = field(default_factory=dict, repr=False)
     keyring: str | None = field(default=None, repr=False)  # Consul's own file of gossip keys
-    is_in_touch: bool = False  # Consul with its cluster; asked where the keyring lacks our key
+    reaches_cluster: bool = False  # Consul does; checked only if its keyring lacks our key
 
 
 def observe(spec: NodeSpec, host: Host) -> SecretsState:
     """Read the secrets and Consul's files.
 
-    Consul itself is only asked where its gossip keys are not ours.
+    Consul itself is queried only if its keyring has none of our gossip keys.
     """
     hostname = host.network.hostname()
     now = host.clock.now()
     if not spec.is_secured:
         return SecretsState(hostname, now)
     try:
-        loaded = _load(spec, host)
+        loaded = _load_secrets(spec, host)
     except SpecError as error:
         return SecretsState(hostname, now, error.problems[0])
 
-    files = {path: private_text(host.files, path) for path in _FILES}
+    files = {path: read_if_private(host.files, path) for path in _CONSUL_FILES}
     pem = files[paths.CONSUL_CERTIFICATE] or ""
     try:
         certificate = host.pki.certificates(pem)[0]
         is_current = host.pki.is_signed(pem, loaded.secrets.authorities[0])
-    except HostError:  # there is none, or it is damaged: another one takes its place
+    except HostError:  # it is missing or damaged, and will be replaced
         certificate = None
         is_current = False
     keyring = host.files.read(paths.CONSUL_KEYRING)
@@ -96,34 +107,35 @@ def observe(spec: NodeSpec, host: Host) -> SecretsState:
         now,
         loaded=loaded,
         certificate=certificate,
-        is_current=is_current,
+        is_signed_by_current_ca=is_current,
         node_tokens=host.files.read(paths.NODE_TOKEN),
         files=files,
         keyring=keyring,
-        is_in_touch=has_other_keys and _is_in_touch(host),
+        reaches_cluster=has_other_keys and _consul_reaches_cluster(host),
     )
 
 
-def _is_in_touch(host: Host) -> bool:
-    """Whether the Consul that runs here reaches its cluster: then its gossip keys are right."""
+def _consul_reaches_cluster(host: Host) -> bool:
+    """Whether the local Consul reaches its cluster, which proves that its gossip keys are right."""
     try:
         alive_members = [member for member in host.consul.members() if member.alive]
         if len(alive_members) > 1:
             return True
-        is_alone = any(member.server for member in alive_members)  # it leads itself with any key
-        return not is_alone and host.consul.leader() != ""
+        # A lone server can be its own leader with any key.
+        is_lone_server = any(member.server for member in alive_members)
+        return not is_lone_server and host.consul.leader() != ""
     except HostError:
         return False
 
 
-def read(spec: NodeSpec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
+def read_node_secrets(spec: NodeSpec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
     """Return this node's secrets and its own tokens, for the steps after this one.
 
-    Raises HostError when they have gone or changed since this step was done: the next round begins
-    with this step again, which says what is wrong.
+    Raises HostError if they have been removed or damaged since this step was done. The next round
+    runs this step again, which then reports the problem.
     """
     try:
-        loaded = _load(spec, host)
+        loaded = _load_secrets(spec, host)
         own_tokens = NodeTokens.parse(host.files.read(paths.NODE_TOKEN) or "")
     except SpecError as error:
         raise HostError("read", paths.SECRETS, error.message) from error
@@ -132,8 +144,8 @@ def read(spec: NodeSpec, host: Host) -> tuple[LoadedSecrets, NodeTokens]:
     return loaded, own_tokens
 
 
-def _load(spec: NodeSpec, host: Host) -> LoadedSecrets:
-    """Raises SpecError when the secrets are missing, open to others, or wrong."""
+def _load_secrets(spec: NodeSpec, host: Host) -> LoadedSecrets:
+    """Load secrets.json; raises SpecError if it is missing, accessible to others, or invalid."""
     pki = host.pki
     node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, pki)
     authorities = []
@@ -153,23 +165,24 @@ def _load(spec: NodeSpec, host: Host) -> LoadedSecrets:
 
 
 def diff(spec: NodeSpec, state: SecretsState) -> Plan:
-    """Give the node tokens of its own, then Consul's files, each where it is not as it should be.
+    """Create the node's own tokens, and then update Consul's files.
 
-    Blocks where secrets.json cannot be used, is out of date by this machine's clock, or belongs to
+    Blocks if secrets.json cannot be used, is out of date by this machine's clock, or belongs to
     another cluster than the running Consul.
     """
     if state.problem:
-        hint = state.problem.hint
-        sentence = str(state.problem).removesuffix(f" ({hint})")
-        return block(sentence, fix=hint)
+        without_hint = state.problem._replace(hint="")
+        return block(str(without_hint), fix=state.problem.hint)
     loaded = state.loaded
     if loaded is None:
         return done("security is off: nothing in this cluster is encrypted or authenticated")
     for authority in loaded.authorities:
         if authority.validity(state.now) != "in date":
-            return _out_of_date("the cluster's CA certificate", authority, state.now)
+            return _block_on_invalid_certificate(
+                "the cluster's CA certificate", authority, state.now
+            )
     if state.keyring is not None and not _has_our_key(state.keyring, loaded.keys):
-        return _other_keyring(spec, state)
+        return _block_on_other_keyring(spec, state)
 
     own_tokens = None
     if state.node_tokens is not None:
@@ -188,31 +201,34 @@ def diff(spec: NodeSpec, state: SecretsState) -> Plan:
 def _update_files(
     spec: NodeSpec, state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
 ) -> Plan:
-    """Write those of Consul's files that are not as they should be."""
+    """Write those of Consul's files that are missing or outdated."""
     if _has_outdated_client_certificate(state, loaded.secrets):
         assert state.certificate is not None
-        return _out_of_date("the workers' certificate", state.certificate, state.now)
+        return _block_on_invalid_certificate(
+            "the workers' certificate", state.certificate, state.now
+        )
     changes = [
         *_certificate_changes(spec, state, loaded),
         *_key_changes(state, loaded, own_tokens),
     ]
     if changes:
-        return _apply_with_reload(state, changes)
-    return done(_time_left(state))
+        return _write_and_mark_reload(state, changes)
+    return done(_describe_time_left(state))
 
 
-def _apply_with_reload(state: SecretsState, changes: list[WriteSecret | IssueCertificate]) -> Plan:
-    """Write the files, and have a Consul that may have read the old ones read them again."""
+def _write_and_mark_reload(
+    state: SecretsState, changes: list[WriteSecret | IssueCertificate]
+) -> Plan:
+    """Write the files, and mark a reload as pending if Consul may have read the old ones."""
     is_first_time = all(text is None for text in state.files.values())
     is_for_consul = any(file.path != paths.CONSUL_TOKENS for file in changes)
     if is_for_consul and not is_first_time:
-        # Before the files, so that a kill after any of them leaves the reload to be made.
-        return change(WriteFile(paths.CONSUL_RELOAD_PENDING, "", 0o600), *changes)
+        return change(*PendingReload(paths.CONSUL_RELOAD_PENDING).after(*changes))
     return change(*changes)
 
 
 def _recovery_token(consul_keys: str | None) -> Secret | None:
-    """The token for the local agent that a running Consul was given; it reloads for no other."""
+    """Return the agent recovery token in keys.json; a running Consul reloads for no other token."""
     try:
         acl_tokens = json_text.parse(consul_keys or "")["acl"]["tokens"]
         return Secret(str(acl_tokens["agent_master"]))
@@ -221,7 +237,7 @@ def _recovery_token(consul_keys: str | None) -> Secret | None:
 
 
 def _has_outdated_client_certificate(state: SecretsState, node_secrets: Secrets) -> bool:
-    """Whether a worker's certificate is in place and of no use. It cannot issue another itself."""
+    """Whether a worker's installed certificate is expired or not yet valid; it cannot issue one."""
     if isinstance(node_secrets, ServerSecrets) or state.certificate is None:
         return False
     certificate_here = state.files[paths.CONSUL_CERTIFICATE]
@@ -233,7 +249,7 @@ def _has_outdated_client_certificate(state: SecretsState, node_secrets: Secrets)
 def _certificate_changes(
     spec: NodeSpec, state: SecretsState, loaded: LoadedSecrets
 ) -> list[WriteSecret | IssueCertificate]:
-    """Bring Consul the CAs and this node's certificate, which a server issues itself."""
+    """Return the writes of the CAs and of this node's certificate, which a server issues itself."""
     changes: list[WriteSecret | IssueCertificate] = []
     node_secrets = loaded.secrets
     authorities = "".join(node_secrets.authorities)
@@ -263,9 +279,10 @@ def _certificate_changes(
 
 
 def certificate_names(spec: NodeSpec, hostname: str) -> tuple[str, ...]:
-    """Return the DNS names in a server's certificate, the datacenter's common one first.
+    """Return the DNS names in a server's certificate, first the one that all servers share.
 
-    Consul's clients look for that one (`verify_server_hostname`); no worker's certificate has it.
+    Consul's clients require that name (`verify_server_hostname`), and no worker's certificate has
+    it.
     """
     server = f"server.{spec.datacenter}.{spec.domain}"
     return server, f"{hostname}.{server}"
@@ -274,12 +291,12 @@ def certificate_names(spec: NodeSpec, hostname: str) -> tuple[str, ...]:
 def _reason_to_issue(
     state: SecretsState, names: tuple[str, ...], lifetime_s: int, authority: Certificate
 ) -> str:
-    """Why this server needs another certificate; "" when it does not."""
+    """Return why this server needs a new certificate; "" if it does not."""
     if state.certificate is None:
         return "there is none"
     if state.certificate.names != names:
         return "the one here names another server"
-    if not state.is_current:
+    if not state.is_signed_by_current_ca:
         return "the one here is of another CA"
     return reason_to_renew(state.certificate, state.now, lifetime_s, authority)
 
@@ -287,7 +304,7 @@ def _reason_to_issue(
 def reason_to_renew(
     certificate: Certificate, now: float, lifetime_s: float, authority: Certificate
 ) -> str:
-    """Return why the time calls for another certificate, as the log says it; "" if it does not."""
+    """Return, for the log, why a certificate's validity period calls for a new one; else ""."""
     validity = certificate.validity(now, lifetime_s, authority)
     if validity == "not valid yet":
         return "the one here is not valid yet"
@@ -299,7 +316,7 @@ def reason_to_renew(
 def _key_changes(
     state: SecretsState, loaded: LoadedSecrets, own_tokens: NodeTokens
 ) -> list[WriteSecret]:
-    """Write the gossip key and tokens for Consul, and the tokens that this program shows to it."""
+    """Return the writes of Consul's gossip key and tokens, and of this program's `TokensFile`."""
     keys = loaded.keys
     node_token = secrets.own_token(keys, own_tokens, state.hostname)
     # Consul 1.11 renamed agent_master and master, and still takes these names.
@@ -313,15 +330,15 @@ def _key_changes(
         "acl": {"tokens": acl_tokens},
     }
     token_in_use = node_token or keys.enrolment
-    for_program = {
-        "recovery": own_tokens.recovery.reveal(),
-        "token": token_in_use.reveal(),
-        "agent": node_token.reveal() if node_token else "",
-        "serial": loaded.secrets.serial,
-    }
+    for_program = TokensFile(
+        recovery=own_tokens.recovery.reveal(),
+        token=token_in_use.reveal(),
+        agent=node_token.reveal() if node_token else "",
+        serial=loaded.secrets.serial,
+    )
     contents = {
         paths.CONSUL_KEYS: for_consul,
-        paths.CONSUL_TOKENS: for_program,
+        paths.CONSUL_TOKENS: records.to_json(for_program),
     }
     changes = []
     for path, content in contents.items():
@@ -332,46 +349,46 @@ def _key_changes(
 
 
 def _has_our_key(keyring: str, keys: Keys) -> bool:
-    """Whether Consul's keyring holds one of our gossip keys; yes if the file is damaged."""
+    """Whether Consul's keyring holds one of our gossip keys; True if the file is damaged."""
     try:
         known_keys = json_text.parse(keyring)
     except ValueError:
-        return True  # Consul itself says what is wrong with it
+        return True  # Consul itself reports what is wrong with it
     if not isinstance(known_keys, list):
         return True
     return any(key.reveal() in known_keys for key in keys.gossip)
 
 
-def _other_keyring(spec: NodeSpec, state: SecretsState) -> Plan:
-    """Block: Consul prefers its keyring to the key in its configuration, and one of them is wrong.
+def _block_on_other_keyring(spec: NodeSpec, state: SecretsState) -> Plan:
+    """Block because Consul's keyring, which it prefers, differs from the configured gossip key.
 
-    Where Consul is in touch with the cluster the keyring is right, and without it this node would
-    drop out.
+    If Consul reaches the cluster, the keyring is the right one, and this node would drop out of the
+    cluster without it.
     """
     source = "a server that is in the cluster" if spec.is_server else "newer user-data for workers"
-    bring = f"bring secrets.json of {source}: nodeagent install --secrets FILE"
-    if state.is_in_touch:
+    install_secrets = f"bring secrets.json of {source}: nodeagent install --secrets FILE"
+    if state.reaches_cluster:
         return block(
             f"the gossip key of {paths.SECRETS} is not this cluster's: Consul reaches the cluster "
             f"with the one in {paths.CONSUL_KEYRING}",
-            fix=bring,
+            fix=install_secrets,
             code="other-gossip-key",
         )
     stop = f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}"
     if spec.consul.runtime == "container":
         docker = f"docker --host unix://{paths.SYSTEM_ENGINE_SOCKET}"
         stop = f"systemctl stop {paths.AGENT_UNIT} && {docker} stop {consul_config.CONTAINER}"
-    set_aside = f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.old"
+    move_keyring = f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.old"
     return block(
         f"Consul keeps other gossip keys in {paths.CONSUL_KEYRING} than the one in "
         f"{paths.SECRETS}, and uses them first",
-        fix=f"{bring}; if this stays, the key was rotated while this node was away: {stop} && "
-        f"{set_aside} && systemctl start {paths.AGENT_UNIT}",
+        fix=f"{install_secrets}; if this stays, the key was rotated while this node was away: "
+        f"{stop} && {move_keyring} && systemctl start {paths.AGENT_UNIT}",
         code="other-gossip-key",
     )
 
 
-def _out_of_date(subject: str, certificate: Certificate, now: float) -> Plan:
+def _block_on_invalid_certificate(subject: str, certificate: Certificate, now: float) -> Plan:
     """Block on a certificate that came with secrets.json, and that this node cannot renew."""
     subject = f"{subject} in {paths.SECRETS}"
     if certificate.validity(now) == "not valid yet":
@@ -387,7 +404,7 @@ def _out_of_date(subject: str, certificate: Certificate, now: float) -> Plan:
 def block_until_valid(subject: str, certificate: Certificate, now: float) -> Plan:
     """Block on a certificate that is not valid yet: a clock is wrong, most likely this machine's.
 
-    What is issued is valid on clocks that are up to an hour behind the issuer's.
+    A new certificate is valid on clocks that are up to an hour behind the issuer's.
     """
     hours = (certificate.not_before - now) / 3600
     return block(
@@ -397,8 +414,8 @@ def block_until_valid(subject: str, certificate: Certificate, now: float) -> Pla
     )
 
 
-def _time_left(state: SecretsState) -> str:
-    """The step's summary, in the largest unit of which at least two are left."""
+def _describe_time_left(state: SecretsState) -> str:
+    """Return the step's summary, in the largest unit of time of which at least two are left."""
     assert state.certificate is not None
     left_s = state.certificate.not_after - state.now
     unit = "minutes"

@@ -1,16 +1,17 @@
-"""Consul runs here with the rendered configuration, in its container or under systemd.
+"""The step `consul`: runs Consul with the rendered configuration, in a container or under systemd.
 
-What runs it is settled before (consul_runtime.py): the System Engine for the runtime `container`,
-systemd for `binary`, and for `unit` with the program out of an image.
+consul_runtime.py has already chosen what runs it: the System Engine for the runtime `container`,
+systemd for `binary`, and systemd with the binary from an image for `unit`.
 
-`observe` reads files and asks Consul, the System Engine and systemd. `diff` decides in this order:
-what hangs, a full disk, Consul's own note that it was off for too long; then the program or image,
-the configuration, the start; and at last what a running Consul takes over by a reload.
+`observe` reads files and queries Consul, the System Engine and systemd. `diff` first handles a
+hang, a full disk, and a server that was down for too long to start. Then come the binary or image,
+the configuration and the start, and last the files that a running Consul can reload.
 
-- A Consul that runs is restarted only for another program or configuration, or because it hangs: on
-  a server that may cost the cluster its leader. consul_config.py says what is worth it.
-- A new configuration is shown to the running Consul's program before it replaces the old one.
-- Another Consul on this machine is left as it is: the step blocks.
+- A running Consul is restarted only for another binary or configuration, or because it hangs: on a
+  server, a restart may cost the cluster its leader. consul_config.py says which changes are worth
+  it.
+- The running Consul's binary validates a new configuration before it replaces the old one.
+- Another Consul on this machine is left alone, and the step blocks.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ from nodeagent.converge.consul_changes import (
     archive_record,
     recorded_archive,
 )
-from nodeagent.converge.grace_period import outlast
+from nodeagent.converge.grace_period import GracePeriod
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import Denied, HostError, NoAnswer
 from nodeagent.machine import consul_log, json_text
@@ -53,117 +55,122 @@ from nodeagent.spec.address import address_of
 from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config, consul_runtime, consul_versions, metadata_access
 from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER, archive_path
-from nodeagent.steps.consul.consul_state import LEAST_FREE_BYTES, ConsulState, private_text
+from nodeagent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState, read_if_private
 from nodeagent.steps.node import dns, service_prerequisites
 
-CRASH_LOOP = 3  # starts that the System Engine had to repeat; one may be an accident
+# So many restarts by the System Engine are a crash loop; one may be an accident.
+CRASH_LOOP_RESTARTS = 3
+
+# The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
+CONSUL = "Consul"
 SYSTEM_ENGINE = "the System Engine"
-# So long may one of ours give no answer before it is started anew: a call that waits for nobody
-# else has then failed ten times in a row, each after 10 s (docs/decisions/0018).
+# Consul has loaded another recovery token than the one in its files, because node-token.json was
+# replaced after its start. It then denies every request to reload them.
+OUTDATED_KEYS = "Consul's keys"
+
+# For how long Consul or the System Engine may hang before it is restarted. By then a request that
+# depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
 HUNG_S = 180.0
-# A Consul that has read another recovery token than the one in its files lets nobody have it read
-# them again. It was started with a node-token.json that has been replaced since.
-OTHER_KEYS = "Consul's keys"
-OTHER_KEYS_S = 20.0
-# By this file, since 1.15 a server does not start that was off for a week, be it the only one or
-# all were off (https://github.com/hashicorp/consul/issues/20110); nor where a power cut has left it
-# empty. Who was replaced meanwhile has no vote any more anyway.
-LAST_SEEN = paths.CONSUL_DATA / "server_metadata.json"
-MAX_OFF_S = 6 * 86400  # a day less than the limit, server_rejoin_age_max
+OUTDATED_KEYS_GRACE_S = 20.0
 
-_WAS_OFF = "it was off for too long, and would wait before it exits"
-# Made before the change that Consul is to read, so that a kill after it leaves the reload due.
-_NOTE_RELOAD = WriteFile(paths.CONSUL_RELOAD_PENDING, "", 0o600)
+# Since 1.15, a server does not start if this file says that it was down for a week, even if it is
+# the only server or all were down (https://github.com/hashicorp/consul/issues/20110). Nor does it
+# start if a power cut has left the file empty. The file can safely be removed: a server that was
+# replaced meanwhile has lost its vote anyway.
+SERVER_METADATA = paths.CONSUL_DATA / "server_metadata.json"
+MAX_DOWNTIME_S = 6 * 86400  # a day less than the limit, server_rejoin_age_max
+
+_LONG_DOWNTIME_REASON = "it was off for too long, and would wait before it exits"
 
 
-# -- what is there
+# -- observing
 
 
 def observe(spec: NodeSpec, host: Host) -> ConsulState:
-    """Read Consul's files, and ask it and what runs it; another Consul may be there instead.
+    """Read Consul's files, and query Consul and what runs it. Another Consul may answer instead.
 
-    Raises HostError where the new configuration could not be shown to the running Consul.
+    Raises HostError if the validation of a new configuration could not be run.
     """
-    state = _from_machine(spec, host)
-    state = _with_runtime(spec, state, host)
+    state = _observe_for_any_runtime(spec, host)
+    state = _with_runtime_state(spec, state, host)
     is_server = spec.is_server and state.agent is not None
-    if is_server and consul_versions.is_upgrade(spec.consul, _version_of(state)):
+    if is_server and consul_versions.is_upgrade(spec.consul, _running_version(state)):
         state = dataclasses.replace(state, members=host.consul.members())
-    return _with_verdict(spec, state, host)
+    return _with_validation_result(spec, state, host)
 
 
-def _from_machine(spec: NodeSpec, host: Host) -> ConsulState:
-    """Read what there is whichever way Consul runs; `_with_runtime` adds the rest."""
+def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
+    """Observe what does not depend on Consul's runtime; `_with_runtime_state` adds the rest."""
     in_container = spec.consul.runtime == "container"
     unit_name = paths.SYSTEM_ENGINE_UNIT if in_container else paths.CONSUL_UNIT
     unit, journal = service_prerequisites.look(unit_name, host)
     agent: ConsulSelf | None = None
-    hung = ""
+    hang = ""
     try:
-        agent = host.consul.self()  # which asks no other node, and needs no leader
+        agent = host.consul.self()  # this needs neither another node nor a leader
     except NoAnswer:
-        hung = "Consul"
+        hang = CONSUL
     except Denied:
-        hung = OTHER_KEYS
+        hang = OUTDATED_KEYS
     config = host.files.read(paths.CONSUL_CONFIG)
-    if agent is None:  # perhaps because it may not read the file
-        config = private_text(host.files, paths.CONSUL_CONFIG)
+    if agent is None:  # perhaps because it has no permission to read the file
+        config = read_if_private(host.files, paths.CONSUL_CONFIG)
     swarm_mode = host.files.read(paths.SWARM_MODE)
-    answers_names = dns.is_consuls(host)
+    serves_dns = dns.should_consul_listen(host)
     return ConsulState(
         address=address_of(spec, host),
         hostname=host.network.hostname(),
         agent=agent,
         config=config,
         unit=unit,
-        archive_is_here=host.files.exists(archive_path(spec)),
+        has_spec_archive=host.files.exists(archive_path(spec)),
         journal=journal,
-        reload_pending=host.files.exists(paths.CONSUL_RELOAD_PENDING),
-        answers_names=answers_names,
-        forwarders=dns.forwarders(host) if answers_names else (),
+        reload=PendingReload.observe(host, paths.CONSUL_RELOAD_PENDING),
+        serves_dns=serves_dns,
+        forwarders=dns.forwarders(host) if serves_dns else (),
         recursors=host.files.read(paths.CONSUL_RECURSORS),
-        is_formed=swarm_mode is not None,
+        has_joined_swarm=swarm_mode is not None,
         is_classic=(swarm_mode or "").strip() == "classic",
         free_bytes=host.files.free_bytes(paths.STATE),
-        hung=hung,
-        hung_since=host.files.read(paths.CONSUL_HUNG),
-        now_s=host.clock.monotonic(),
-        is_long_off=agent is None and _is_long_off(host),
+        hang=hang,
+        hang_grace=GracePeriod.observe(host, paths.CONSUL_HUNG),
+        was_down_too_long=agent is None and _was_down_too_long(host),
     )
 
 
-def _is_long_off(host: Host) -> bool:
-    """Whether a server's Consul would refuse to start for its own note of when it last ran."""
-    note = host.files.read(LAST_SEEN)
-    if note is None:
+def _was_down_too_long(host: Host) -> bool:
+    """Whether a Consul server would refuse to start because of SERVER_METADATA."""
+    text = host.files.read(SERVER_METADATA)
+    if text is None:
         return False
     try:
-        last_seen = float(json_text.parse(note)["last_seen_unix"])
+        last_seen = float(json_text.parse(text)["last_seen_unix"])
     except (ValueError, TypeError, KeyError):
         return True  # Consul cannot read that either
-    return host.clock.now() - last_seen > MAX_OFF_S
+    return host.clock.now() - last_seen > MAX_DOWNTIME_S
 
 
-def _with_runtime(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
-    """Add the installed program, or what the System Engine has of Consul."""
+def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
+    """Add the state of the installed binary, or of Consul's container in the System Engine."""
     if spec.consul.runtime != "binary":
         is_recorded = recorded_archive(host)[0] == spec.consul.image
-        archive = _archive(spec, host)
-        state = dataclasses.replace(state, archive=archive, is_archive_recorded=is_recorded)
+        archive = _find_image_archive(spec, host)
+        state = dataclasses.replace(state, image_archive=archive, is_archive_recorded=is_recorded)
     if spec.consul.runtime != "container":
         return dataclasses.replace(
             state,
-            program_of=host.files.read(paths.CONSUL_BINARY_OF),
-            restart_pending=host.files.read(paths.CONSUL_RESTART_PENDING),
-            drop_in=host.files.read(paths.SYSTEM_ENGINE_DROP_IN),
+            binary_source=host.files.read(paths.CONSUL_BINARY_OF),
+            invocation_to_restart=host.files.read(paths.CONSUL_RESTART_PENDING),
+            system_engine_drop_in=host.files.read(paths.SYSTEM_ENGINE_DROP_IN),
             metadata=metadata_access.observe(host),
         )
-    in_engine = host.files.read(paths.CONSUL_IN_ENGINE)
+    in_engine_marker = host.files.read(paths.CONSUL_IN_ENGINE)
     state = dataclasses.replace(
         state,
-        stays=consul_runtime.stays(spec, host),
-        is_leaving=bool(in_engine),
-        is_in_the_way=in_engine is not None and host.systemd.unit(paths.CONSUL_UNIT).is_active,
+        stays=consul_runtime.stays_in_system_engine(spec, host),
+        is_leaving_system_engine=bool(in_engine_marker),
+        has_conflicting_unit=in_engine_marker is not None
+        and host.systemd.unit(paths.CONSUL_UNIT).is_active,
     )
     if not state.unit.is_active:
         return state
@@ -172,16 +179,16 @@ def _with_runtime(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState
             return state
         return dataclasses.replace(
             state,
-            engine_answers=True,
+            system_engine_answers=True,
             has_image=host.system_engine.has_image(spec.consul.image),
             container=host.system_engine.container(CONTAINER),
         )
     except NoAnswer:
-        return dataclasses.replace(state, hung=SYSTEM_ENGINE)
+        return dataclasses.replace(state, hang=SYSTEM_ENGINE)
 
 
-def _archive(spec: NodeSpec, host: Host) -> Path | None:
-    """Return the file with the spec's image, which the spec names or this node has pulled."""
+def _find_image_archive(spec: NodeSpec, host: Host) -> Path | None:
+    """Return the archive of the spec's image, whether the spec names it or this node pulled it."""
     named = archive_path(spec)
     if host.files.exists(named):
         return named
@@ -190,12 +197,12 @@ def _archive(spec: NodeSpec, host: Host) -> Path | None:
     return pulled if image == spec.consul.image and host.files.exists(pulled) else None
 
 
-def _with_verdict(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
-    """Add what a running Consul says of a new configuration, which might end it.
+def _with_validation_result(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
+    """Add the result of `consul validate` for a new configuration, with which Consul might fail.
 
-    It is asked once the candidate has been written; see _ask_first.
+    The command is run once `_validate_new_config` has written the candidate file.
     """
-    config = consul_config.render_for(spec, state)
+    config = consul_config.render_for_node(spec, state)
     if state.agent is None or state.config in (None, config):
         return state
     if host.files.read(paths.CONSUL_CANDIDATE) != config:
@@ -210,119 +217,113 @@ def _with_verdict(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState
         else:
             host.systemd.execute(str(paths.CONSUL_BINARY), "validate", *files)
     except HostError as error:
-        if error.__cause__:  # it could not be asked
+        if error.__cause__:  # the command could not be run
             raise
-        return dataclasses.replace(state, verdict=error.cause)
-    return dataclasses.replace(state, verdict="")
+        return dataclasses.replace(state, validation_error=error.cause)
+    return dataclasses.replace(state, validation_error="")
 
 
-# -- what is to be done
+# -- planning
 
 
 def diff(spec: NodeSpec, state: ConsulState) -> Plan:
-    """Have Consul run, alone on this machine, with the configuration of the spec."""
-    if state.hung:
-        return _outlast_hang(spec, state)
-    if state.hung_since is not None:
-        return change(RemoveFile(paths.CONSUL_HUNG))
-    if state.free_bytes < LEAST_FREE_BYTES:
+    """Make sure that Consul runs with the spec's configuration, and no other Consul runs here."""
+    if state.hang:
+        return _restart_after_hang(spec, state)
+    if state.hang_grace.is_started:
+        return change(state.hang_grace.clear())
+    if state.free_bytes < MIN_FREE_BYTES:
         return block(
             f"the disk is full: {paths.STATE} has {state.free_bytes >> 20} MiB left",
             fix="df -h; then docker image prune, or journalctl --vacuum-size=100M",
         )
-    if state.is_long_off:
-        return _forget_absence(spec, state)
-    config = consul_config.render_for(spec, state)
+    if state.was_down_too_long:
+        return _remove_server_metadata(spec, state)
+    config = consul_config.render_for_node(spec, state)
     if spec.consul.runtime == "container":
-        return _run_container(spec, state, config)
-    return _run_program(spec, state, config)
+        return _run_in_container(spec, state, config)
+    return _run_under_systemd(spec, state, config)
 
 
-def _outlast_hang(spec: NodeSpec, state: ConsulState) -> Plan:
-    """Start anew what hangs or has other keys, if it is ours and this has lasted."""
+def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
+    """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
     minutes = f"{HUNG_S / 60:.0f} minutes"
     reason = f"no answer for {minutes}"
-    words = f"{state.hung} to answer: it hangs, and is restarted after {minutes} of that"
-    lasts_s = HUNG_S
-    if state.hung == OTHER_KEYS:
+    awaited = f"{state.hang} to answer: it hangs, and is restarted after {minutes} of that"
+    grace_s = HUNG_S
+    if state.hang == OUTDATED_KEYS:
         reason = "it has read other keys than this node has now"
-        words = f"Consul's restart after {OTHER_KEYS_S:.0f} seconds: {reason}"
-        lasts_s = OTHER_KEYS_S
+        awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds: {reason}"
+        grace_s = OUTDATED_KEYS_GRACE_S
     is_ours = state.unit.is_active
-    cure: Change
-    if state.hung == SYSTEM_ENGINE:
-        cure = RestartUnit(paths.SYSTEM_ENGINE_UNIT, reason)
+    restart: Change
+    if state.hang == SYSTEM_ENGINE:
+        restart = RestartUnit(paths.SYSTEM_ENGINE_UNIT, reason)
     elif spec.consul.runtime != "container":
-        cure = RestartUnit(paths.CONSUL_UNIT, reason)
+        restart = RestartUnit(paths.CONSUL_UNIT, reason)
     else:
         is_ours = _is_running(state.container)
-        cure = RestartContainer(CONTAINER, reason)
+        restart = RestartContainer(CONTAINER, reason)
     if not is_ours:
         return wait(f"an answer from what listens on {paths.CONSUL_HTTP}")
-    return outlast(
-        paths.CONSUL_HUNG,
-        noted=state.hung_since,
-        now_s=state.now_s,
-        trouble=state.hung,
-        lasts_s=lasts_s,
-        words=words,
-        cure=cure,
-    )
+    return state.hang_grace.act_after(grace_s, fault=state.hang, awaited=awaited, remedy=restart)
 
 
-def _forget_absence(spec: NodeSpec, state: ConsulState) -> Plan:
-    """Remove the note for which Consul does not start.
+def _remove_server_metadata(spec: NodeSpec, state: ConsulState) -> Plan:
+    """Remove the file that keeps a server from starting after a long downtime.
 
-    It reads that before it waits a minute and ends, so one that has begun begins again.
+    Consul reads it, waits a minute and then exits, so one that has already started is restarted.
     """
-    changes: list[Change] = [RemoveFile(LAST_SEEN)]
+    changes: list[Change] = [RemoveFile(SERVER_METADATA)]
     if spec.consul.runtime != "container":
         if state.unit.active in ("active", "activating"):
-            changes.append(RestartUnit(paths.CONSUL_UNIT, _WAS_OFF))
+            changes.append(RestartUnit(paths.CONSUL_UNIT, _LONG_DOWNTIME_REASON))
     elif state.container is not None and state.container.status in ("running", "restarting"):
-        changes.append(RestartContainer(CONTAINER, _WAS_OFF))
+        changes.append(RestartContainer(CONTAINER, _LONG_DOWNTIME_REASON))
     return change(*changes)
 
 
-def _run_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
-    """Have the container run, made for this configuration."""
-    if state.is_in_the_way:  # started by a round that had begun before the System Engine
+def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
+    """Make sure that Consul's container runs in the System Engine with this configuration."""
+    if state.has_conflicting_unit:  # started by a round that began before the System Engine did
         return change(DisableUnit(paths.CONSUL_UNIT))
-    # While the System Engine is down (a restart, a crash), our own Consul outlives it.
-    may_be_ours = state.config is not None and not state.engine_answers
+    # Our own Consul keeps running while the System Engine is down (a restart, a crash).
+    may_be_ours = state.config is not None and not state.system_engine_answers
     if state.agent and not _is_running(state.container) and not may_be_ours:
-        return _another_consul(spec, state, state.agent)
-    first = _too_large_a_step(spec, state) or program(spec, state)
-    if first:
-        return first
-    new_container = _make_container(spec, state, config)
+        return _block_on_other_consul(spec, state, state.agent)
+    prerequisite = _check_upgrade_path(spec, state) or program(spec, state)
+    if prerequisite:
+        return prerequisite
+    new_container = _update_config_and_container(spec, state, config)
     if new_container:
         return new_container
     assert state.container is not None
     start = _start_container(spec, state, state.container, config)
-    plan = start or _answers(spec, state)
-    if plan.is_done and not (state.stays or state.is_leaving):
-        return change(LeaveSystemEngine(spec.consul.image, state.archive))
+    plan = start or _await_answer_and_reload(spec, state)
+    if plan.is_done and not (state.stays or state.is_leaving_system_engine):
+        return change(LeaveSystemEngine(spec.consul.image, state.image_archive))
     return plan
 
 
-def _make_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan | None:
-    """Write the configuration and make the container anew, where one of them differs."""
-    container = consul_config.container(spec, config, answers_names=state.answers_names)
-    # One that an older release has made has no /tmp, and is not restarted for that.
-    without_tmp = consul_config.container(
-        spec, config, answers_names=state.answers_names, has_tmp=False
+def _update_config_and_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan | None:
+    """Write the configuration and recreate the container as needed; None if both are right."""
+    container = consul_config.container_definition(spec, config, serves_dns=state.serves_dns)
+    # A container from an older release has no /tmp, which is no reason to restart it.
+    without_tmp = consul_config.container_definition(
+        spec, config, serves_dns=state.serves_dns, has_tmp=False
     )
-    present = state.container.definition if state.container else None
-    is_current = present in (container.definition, without_tmp.definition)
+    present_definition = state.container.definition if state.container else None
+    is_current = present_definition in (container.definition, without_tmp.definition)
     changes: list[Change] = []
     if state.config != config:
-        not_yet = _ask_first(state, config)
-        if not_yet:
-            return not_yet
-        if state.agent is None and is_current:  # it may end for that file again and again
-            changes.append(_NOTE_RELOAD)
-        changes.append(WriteFile(paths.CONSUL_CONFIG, config, 0o600))
+        validation = _validate_new_config(state, config)
+        if validation:
+            return validation
+        write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
+        if state.agent is None and is_current:  # the old file may have caused a crash loop
+            changes += state.reload.after(write)
+        else:
+            changes.append(write)
     if not is_current:
         changes.append(RunContainer(container))
     return change(*changes) if changes else None
@@ -331,64 +332,64 @@ def _make_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan | N
 def _start_container(
     spec: NodeSpec, state: ConsulState, container: ContainerState, config: str
 ) -> Plan | None:
-    """Return what has to come before the container runs; None when it does."""
-    if state.agent is None and container.restarts >= CRASH_LOOP:
-        return _crash_loop(state, container)
+    """Return the next plan towards a running container; None if it runs."""
+    if state.agent is None and container.restarts >= CRASH_LOOP_RESTARTS:
+        return _handle_crash_loop(state, container)
     if container.status == "restarting":
         return wait("Consul to restart")
     if container.status in ("created", "exited"):
         return change(StartContainer(CONTAINER))
-    if not _is_running(container):  # paused, dead or lost: no start helps
-        definition = consul_config.container(spec, config, answers_names=state.answers_names)
+    if not _is_running(container):  # paused, dead or lost: it cannot be started
+        definition = consul_config.container_definition(spec, config, serves_dns=state.serves_dns)
         return change(RunContainer(definition))
     return None
 
 
-def _crash_loop(state: ConsulState, container: ContainerState) -> Plan:
-    """Start it once more where its files have changed; else show why it ends."""
-    if state.reload_pending:  # what it ended for may be mended, and its next start is far off
-        return change(
-            RestartContainer(CONTAINER, "its keys or certificates were replaced"),
-            RemoveFile(paths.CONSUL_RELOAD_PENDING),
-        )
+def _handle_crash_loop(state: ConsulState, container: ContainerState) -> Plan:
+    """Restart the container if its files have changed; otherwise block with the reason it exits."""
+    if state.reload.is_pending:  # the cause may be fixed, and the next automatic start is far off
+        restart = RestartContainer(CONTAINER, "its keys or certificates were replaced")
+        return change(*state.reload.finish(restart))
     return block(
         f"Consul does not start: {consul_log.reason_of_end(container.last_lines)}",
         fix=f"{SYSTEM_DOCKER} logs {CONTAINER}",
     )
 
 
-def _run_program(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
-    """Have Consul run under systemd, with this configuration."""
+def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
+    """Make sure that Consul runs under systemd with this configuration."""
     if state.agent and not state.unit.is_active:
-        return _another_consul(spec, state, state.agent)
-    first = _too_large_a_step(spec, state) or program(spec, state)
-    if first:
-        return first
+        return _block_on_other_consul(spec, state, state.agent)
+    prerequisite = _check_upgrade_path(spec, state) or program(spec, state)
+    if prerequisite:
+        return prerequisite
     if state.config != config:
-        not_yet = _ask_first(state, config)
-        if not_yet:
-            return not_yet
+        validation = _validate_new_config(state, config)
+        if validation:
+            return validation
         write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
-        return change(*_note_restart(state), write)
-    metadata = metadata_access.settle(spec, state.metadata)
-    if metadata:
-        return metadata
-    if state.unit.is_active and state.restart_pending == state.unit.invocation:
+        return change(*_mark_for_restart(state), write)
+    metadata_plan = metadata_access.update_drop_in(spec, state.metadata)
+    if metadata_plan:
+        return metadata_plan
+    if state.unit.is_active and state.invocation_to_restart == state.unit.invocation:
         return change(RestartUnit(paths.CONSUL_UNIT, "its program or configuration changed"))
     unit = state.unit
-    if unit.active == "failed":  # by a stop: its exit code is 1 then, and else it is restarted
+    # Only after a stop, with exit code 1; systemd restarts it otherwise.
+    if unit.active == "failed":
         unit = dataclasses.replace(unit, active="inactive")
     start = service_prerequisites.runs(paths.CONSUL_UNIT, unit, state.journal)
-    return start or _way_back(spec, state) or _answers(spec, state)
+    return start or _update_downgrade_drop_in(spec, state) or _await_answer_and_reload(spec, state)
 
 
-def _way_back(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Have Consul make way for the System Engine, where an older release starts that again.
+def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None:
+    """Update the drop-in that stops Consul's unit when an older release starts the System Engine.
 
-    systemd reads all its units for that, which takes half a second: Consul starts meanwhile.
+    The daemon-reload takes half a second, so it comes after the start, while Consul is starting up.
+    Returns None if the drop-in is right.
     """
     drop_in = None if spec.consul.runtime == "binary" else consul_runtime.DROP_IN
-    if state.drop_in == drop_in:
+    if state.system_engine_drop_in == drop_in:
         return None
     write: Change = RemoveFile(paths.SYSTEM_ENGINE_DROP_IN)
     if drop_in is not None:
@@ -396,43 +397,47 @@ def _way_back(spec: NodeSpec, state: ConsulState) -> Plan | None:
     return change(write, DaemonReload())
 
 
-def _ask_first(state: ConsulState, config: str) -> Plan | None:
-    """Have a running Consul's program look at a new configuration before it replaces the old one.
+def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
+    """Have the running Consul's binary validate a new configuration before it replaces the old one.
 
-    None where it has found it valid, or need not be asked: for the very first one the start is the
-    test, and there is nothing to lose.
+    Returns None if it is valid or needs no validation: the very first configuration is tested by
+    starting Consul, and there is nothing to lose.
     """
     if state.agent is None or state.config is None:
         return None
-    if state.verdict == "":
+    if state.validation_error == "":
         return None
-    if state.verdict is None:
+    if state.validation_error is None:
         return change(WriteFile(paths.CONSUL_CANDIDATE, config, 0o600))
     return block(
-        f"Consul refuses its new configuration and keeps the old one: {state.verdict}",
+        f"Consul refuses its new configuration and keeps the old one: {state.validation_error}",
         fix=f"edit {paths.SPEC}",
     )
 
 
-def _note_restart(state: ConsulState) -> list[Change]:
-    """Remember, before a change, which run of the unit is the one that does not have it yet."""
+def _mark_for_restart(state: ConsulState) -> list[Change]:
+    """Return the write that marks the unit's present invocation for a restart, if it is active.
+
+    It has to come before the change that needs the restart. Unlike a `PendingReload`, the marker
+    names the invocation, so a kill after the restart does not cause a second one.
+    """
     if not state.unit.is_active:
         return []
     return [WriteFile(paths.CONSUL_RESTART_PENDING, state.unit.invocation, 0o600)]
 
 
-# -- the program
+# -- the binary or image
 
 
 def program(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return what is to come before there is a Consul to start, as an image or a program.
+    """Return the next plan towards an installed Consul image or binary; None if it is installed.
 
-    None when it is there. All of it can be done in a machine that becomes an image.
+    All of this can be done on a machine that is to become a machine image.
     """
     if spec.consul.runtime == "container":
-        return _image(spec, state)
+        return _install_image(spec, state)
     if spec.consul.runtime == "unit":
-        return _program_of_image(spec, state)
+        return _install_binary_from_image(spec, state)
     archive = archive_path(spec)
     source = spec.consul.archive
     digest = spec.consul.sha256
@@ -441,70 +446,72 @@ def program(spec: NodeSpec, state: ConsulState) -> Plan | None:
             "runtime binary has no program to run",
             fix=f"give consul.archive and consul.sha256 in {paths.SPEC}",
         )
-    if state.program_of == digest:
+    if state.binary_source == digest:
         return None
-    if not state.archive_is_here:
+    if not state.has_spec_archive:
         return change(Fetch(source, archive, digest))
     return change(
-        *_note_restart(state),
+        *_mark_for_restart(state),
         UnpackProgram(archive, paths.CONSUL_BINARY),
         WriteFile(paths.CONSUL_BINARY_OF, digest, 0o600),
     )
 
 
-def _program_of_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return what is to come before systemd can run the image's program; None when it can."""
-    present_image = (state.program_of or "").partition(" ")[0]
+def _install_binary_from_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
+    """Return the next plan towards the image's binary, for systemd to run; None if it is there."""
+    present_image = (state.binary_source or "").partition(" ")[0]
     if present_image == spec.consul.image:
-        if state.archive is None or state.is_archive_recorded:
+        if state.image_archive is None or state.is_archive_recorded:
             return None
-        return change(archive_record(spec.consul.image, state.archive.name))
-    if state.archive is not None:
-        take: Change = TakeProgram(state.archive, spec.consul.image)
+        return change(archive_record(spec.consul.image, state.image_archive.name))
+    if state.image_archive is not None:
+        extract: Change = TakeProgram(state.image_archive, spec.consul.image)
         if not spec.consul.archive:
-            take = UseArchiveOrPull(take, state.archive, PullArchive(spec.consul.image))
-        return change(*_note_restart(state), take)
+            extract = UseArchiveOrPull(extract, state.image_archive, PullArchive(spec.consul.image))
+        return change(*_mark_for_restart(state), extract)
     servers = _other_servers(spec, state)
     return change(
-        service_prerequisites.bring_archive(spec.consul, servers, PullArchive(spec.consul.image))
+        service_prerequisites.fetch_archive_or_pull(
+            spec.consul, servers, PullArchive(spec.consul.image)
+        )
     )
 
 
 def _other_servers(spec: NodeSpec, state: ConsulState) -> tuple[str, ...]:
-    """Return those that may have the image."""
+    """Return the other servers in `join`, which may have the image's archive."""
     return tuple(server for server in server_names(spec.join) if server != state.address)
 
 
-def _image(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return what is to come before the System Engine has Consul's image; None when it has."""
+def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
+    """Return the next plan towards a System Engine that has Consul's image; None if it has."""
     start = service_prerequisites.runs(
         paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays
     )
     if start:
         return start
-    if not state.engine_answers:
+    if not state.system_engine_answers:
         return wait("the System Engine to answer on its socket")
     if state.has_image:
         return None
-    bring_image = service_prerequisites.bring_image(
+    get_image = service_prerequisites.load_or_fetch_image(
         spec.consul,
-        is_here=state.archive_is_here,
+        has_archive=state.has_spec_archive,
         servers=_other_servers(spec, state),
     )
-    return change(bring_image)
+    return change(get_image)
 
 
-def _too_large_a_step(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return what keeps this server from the version that the spec asks for, if anything does."""
-    if not spec.is_server or _has_program_of(spec, state):
+def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
+    """Return a wait or a block if this server cannot upgrade to the spec's version yet, or None."""
+    if not spec.is_server or _is_requested_consul_installed(spec, state):
         return None
     running = ""
     if state.agent is not None:
         if _is_this_node(spec, state, state.agent):
             running = state.agent.version
     elif state.container is not None:
-        running = consul_versions.tag(_image_of(state.container))
-    return consul_versions.too_large_a_step(
+        running = consul_versions.image_tag(_container_image(state.container))
+    return consul_versions.check_upgrade_path(
         spec.consul,
         running=running,
         node=state.hostname,
@@ -512,19 +519,18 @@ def _too_large_a_step(spec: NodeSpec, state: ConsulState) -> Plan | None:
     )
 
 
-def _has_program_of(spec: NodeSpec, state: ConsulState) -> bool:
-    """Whether this node has the spec's Consul already, whatever version its name suggests."""
+def _is_requested_consul_installed(spec: NodeSpec, state: ConsulState) -> bool:
+    """Whether the spec's image or archive is installed, whatever version its name suggests."""
     if spec.consul.runtime == "container":
-        return state.container is not None and _image_of(state.container) == spec.consul.image
-    source = (state.program_of or "").partition(" ")[0]
+        return (
+            state.container is not None and _container_image(state.container) == spec.consul.image
+        )
+    source = (state.binary_source or "").partition(" ")[0]
     return source == (spec.consul.image if spec.consul.runtime == "unit" else spec.consul.sha256)
 
 
-def _image_of(container: ContainerState) -> str:
-    """Return the image that it was made from, with which its definition begins.
-
-    "" for a container that somebody else has made.
-    """
+def _container_image(container: ContainerState) -> str:
+    """Return the image at the start of a container's definition; "" if we did not create it."""
     image = re.match(r"\('([^']+)'", container.definition)
     return image[1] if image else ""
 
@@ -532,26 +538,31 @@ def _image_of(container: ContainerState) -> str:
 # -- the running Consul
 
 
-def _answers(spec: NodeSpec, state: ConsulState) -> Plan:
-    """Wait until Consul answers, and bring it what it takes over by a reload."""
+def _await_answer_and_reload(spec: NodeSpec, state: ConsulState) -> Plan:
+    """Wait until Consul answers, update its recursors, and reload it if its files have changed."""
     agent = state.agent
     if agent is None:
         return wait(f"Consul to answer on {paths.CONSUL_HTTP}")
     if not _is_this_node(spec, state, agent):
-        return _another_consul(spec, state, agent)
-    recursors = consul_config.recursors(state, agent.version)
+        return _block_on_other_consul(spec, state, agent)
+    recursors = consul_config.render_recursors(state, agent.version)
     if state.recursors != recursors:
         write: Change = RemoveFile(paths.CONSUL_RECURSORS)
         if recursors is not None:
             write = WriteFile(paths.CONSUL_RECURSORS, recursors, 0o600)
-        return change(_NOTE_RELOAD, write)
-    if state.reload_pending:
-        return change(ReloadConsul(), RemoveFile(paths.CONSUL_RELOAD_PENDING))
-    return done(f"Consul {agent.version} at {agent.address}{_weakness(spec, agent.version)}")
+        return change(*state.reload.after(write))
+    if state.reload.is_pending:
+        return change(*state.reload.finish(ReloadConsul()))
+    return done(
+        f"Consul {agent.version} at {agent.address}{_vulnerability_warning(spec, agent.version)}"
+    )
 
 
-def _weakness(spec: NodeSpec, version: str) -> str:
-    """Name CVE-2021-37219, where this version has it: no setting mends it (Consul's changelog)."""
+def _vulnerability_warning(spec: NodeSpec, version: str) -> str:
+    """Return a suffix for the summary if this version has CVE-2021-37219; otherwise "".
+
+    No setting works around it (Consul's changelog).
+    """
     major, minor, patch = numbers(f"{version}.0.0")[:3]
     first_safe_patches = {8: 15, 9: 9, 10: 2}  # of 1.8, 1.9 and 1.10
     first_safe_patch = first_safe_patches.get(minor, 99)
@@ -561,23 +572,23 @@ def _weakness(spec: NodeSpec, version: str) -> str:
     return "; too old: a worker's root can write to the servers' log (CVE-2021-37219)"
 
 
-def _another_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> Plan:
-    """Block for a Consul that is not run as the spec says, or that is not ours at all."""
-    place = f"node {agent.node_name}, datacenter {agent.datacenter}, at {agent.address}"
+def _block_on_other_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> Plan:
+    """Block on a Consul that runs under the wrong runtime, or that is not ours at all."""
+    description = f"node {agent.node_name}, datacenter {agent.datacenter}, at {agent.address}"
     if state.config is not None and _is_this_node(spec, state, agent):
         stop = f"systemctl disable --now {paths.CONSUL_UNIT}"
         if spec.consul.runtime != "container":
             stop = f"{SYSTEM_DOCKER} rm -f {CONTAINER}"
-        return block(f"Consul still runs under the other consul.runtime: {place}", fix=stop)
+        return block(f"Consul still runs under the other consul.runtime: {description}", fix=stop)
     return block(
-        f"another Consul runs here already: {place}",
+        f"another Consul runs here already: {description}",
         fix="stop and disable it (systemctl disable --now consul), or leave this node to it",
         code="other-consul-running",
     )
 
 
 def _is_this_node(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> bool:
-    """Whether the Consul that answers is the one that this node is to have, by what it says."""
+    """Whether the Consul that answers reports this node's datacenter, name and address."""
     return (
         agent.datacenter == spec.datacenter
         and agent.node_name == state.hostname
@@ -585,7 +596,7 @@ def _is_this_node(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> bool
     )
 
 
-def _version_of(state: ConsulState) -> str:
+def _running_version(state: ConsulState) -> str:
     return state.agent.version if state.agent else ""
 
 

@@ -1,7 +1,8 @@
-"""Workers' requests for a token, as a server finds them in Consul; `access.py` answers them.
+"""Finds the workers' token requests in Consul that this server should answer; acl.py answers them.
 
-Any server can. But to unseal one takes a process with keys, and servers that make the same token at
-once fail in turn. So the others leave a new request to Consul's leader for a moment.
+Any server can answer. But unsealing a request takes a helper process with the keys, and servers
+that create the same token at the same time make each other fail. So the other servers leave a new
+request to Consul's leader for a grace period.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from nodeagent import paths
 from nodeagent.converge.changes import WriteFile
-from nodeagent.converge.grace_period import noted_s
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Entries, Member
 from nodeagent.machine.protocols import Host
@@ -23,69 +24,85 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.worker_requests import ADMITTED, Request
 from nodeagent.steps.node.identity import NODE_NAME
 
-LEADER_FIRST_S = 2.0  # its agent may be stopped or paused
-EACH_MORE_S = 0.5  # where many ask at once, servers that help repeat its work and slow it down
-LONGEST_LEADER_FIRST_S = 10.0
+# For how long a request is left to the leader, whose agent may be stopped or paused.
+LEADER_GRACE_S = 2.0
+# Added for each further request: servers that help would repeat the leader's work and slow it down.
+LEADER_GRACE_PER_REQUEST_S = 0.5
+MAX_LEADER_GRACE_S = 10.0
 
 
 @dataclass(frozen=True)
-class ReceivedRequest:
+class ReceivedTokenRequest:
     """A worker's request for a token that is not granted yet, as a server finds it in Consul."""
 
-    node: str  # a living member of this name asks, or somebody in its name
+    node: str  # a live member; somebody else may have written the request in its name
     key: str
-    index: int  # of the entry, with which it is answered by compare-and-set
+    index: int  # of the KV entry, for the check-and-set that answers it
     content: Request
-    made_up: Secret | None = None  # what was sealed; None if it was for another cluster's servers
+    unsealed_secret: Secret | None = None  # None if it was sealed for another cluster
 
 
 @dataclass(frozen=True)
-class OpenRequests:
-    """What this server is to do about them now."""
+class OpenTokenRequests:
+    """What this server is to do about the requests now."""
 
-    to_answer: tuple[ReceivedRequest, ...] = ()
-    are_left_to_leader: bool = False  # the new ones
-    notes: tuple[WriteFile, ...] = ()  # of since when
+    to_answer: tuple[ReceivedTokenRequest, ...] = ()
+    are_left_to_leader: bool = False  # the unanswered requests are within their grace period
+    marker_writes: tuple[WriteFile, ...] = ()  # they start that period
 
 
 def observe(
-    spec: NodeSpec, host: Host, own: ServerSecrets, entries: Entries, members: Iterable[Member]
-) -> OpenRequests:
-    """Unseal the requests that are this server's to answer."""
-    found = list(_of_living_members(spec, entries, members))
-    new = [request for request in found if not request.content.answer]
-    requests = _leave_to_leader(spec, host, new) if new else OpenRequests()
+    spec: NodeSpec,
+    host: Host,
+    server_secrets: ServerSecrets,
+    entries: Entries,
+    members: Iterable[Member],
+) -> OpenTokenRequests:
+    """Unseal the requests that this server should answer now."""
+    found = list(_requests_of_live_members(spec, entries, members))
+    unanswered = [request for request in found if not request.content.answer]
+    requests = _leave_to_leader(spec, host, unanswered) if unanswered else OpenTokenRequests()
     if requests.are_left_to_leader:
         found = [request for request in found if request.content.answer]
     unsealed = [
-        replace(request, made_up=secrets.unseal(own, request.content.sealed, host.pki))
+        replace(
+            request,
+            unsealed_secret=secrets.unseal(server_secrets, request.content.sealed, host.pki),
+        )
         for request in found
     ]
     return replace(requests, to_answer=tuple(unsealed))
 
 
-def _leave_to_leader(spec: NodeSpec, host: Host, new: Sequence[ReceivedRequest]) -> OpenRequests:
-    """Leave these to the leader until the oldest is overdue; the more there are, the later."""
+def _leave_to_leader(
+    spec: NodeSpec, host: Host, unanswered: Sequence[ReceivedTokenRequest]
+) -> OpenTokenRequests:
+    """Leave these requests to the leader until the grace period of the oldest one is over.
+
+    The more requests there are, the longer that period is.
+    """
     if host.consul.leader().partition(":")[0] == address_of(spec, host):
-        return OpenRequests()
-    oldest = min(request.index for request in new)
-    now_s = host.clock.monotonic()
-    note = host.files.read(paths.REQUEST_SEEN) or ""
-    since_s = noted_s(note)
-    if since_s is None or not note.endswith(f" {oldest}"):
-        write = WriteFile(paths.REQUEST_SEEN, f"{now_s:.3f} {oldest}", 0o600)
-        return OpenRequests(are_left_to_leader=True, notes=(write,))
-    patience_s = min(LEADER_FIRST_S + EACH_MORE_S * (len(new) - 1), LONGEST_LEADER_FIRST_S)
-    return OpenRequests(are_left_to_leader=now_s - since_s < patience_s)
+        return OpenTokenRequests()
+    oldest_index = str(min(request.index for request in unanswered))
+    grace = GracePeriod.observe(host, paths.REQUEST_SEEN)
+    elapsed_s = grace.elapsed_s(oldest_index)
+    if elapsed_s is None:
+        return OpenTokenRequests(
+            are_left_to_leader=True, marker_writes=(grace.start(oldest_index),)
+        )
+    grace_s = min(
+        LEADER_GRACE_S + LEADER_GRACE_PER_REQUEST_S * (len(unanswered) - 1), MAX_LEADER_GRACE_S
+    )
+    return OpenTokenRequests(are_left_to_leader=elapsed_s < grace_s)
 
 
-def _of_living_members(
+def _requests_of_live_members(
     spec: NodeSpec, entries: Entries, members: Iterable[Member]
-) -> Iterator[ReceivedRequest]:
-    """Yield the requests that are not granted yet.
+) -> Iterator[ReceivedTokenRequest]:
+    """Yield the requests of live members that are not granted yet.
 
-    Anybody can write there, under any name and as often as he likes: what is no member's costs
-    neither time nor lines in the log.
+    Anybody can write a request, under any name and any number of times. Those that are not a
+    member's cost neither time nor lines in the log.
     """
     living_nodes = {member.name for member in members if member.alive}
     for key, entry in entries.items():
@@ -98,4 +115,4 @@ def _of_living_members(
             continue
         content = Request.parse(entry.value)
         if content is not None and content.answer != ADMITTED:
-            yield ReceivedRequest(node, key, entry.index, content)
+            yield ReceivedTokenRequest(node, key, entry.index, content)

@@ -1,8 +1,8 @@
-"""The names of Consul's servers, as each server writes them down while there is a leader.
+"""Records the names of Consul's voting servers, on each server, while there is a leader.
 
-A server that has been started again knows the others by id and address only, until it hears from a
-leader. If they are gone for good it never does, and `nodeagent recover` still has to name them. The
-step `quorum` keeps this record.
+A restarted server knows the others only by id and address until it hears from a leader. If they are
+permanently lost it never does, and `nodeagent recover` still has to name them. The step `quorum`
+updates this record.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from nodeagent.steps.node.identity import NODE_NAME
 
 
 def parse(text: str | None) -> dict[str, str]:
-    """Return the names in a record by the servers' ids in Consul; {} where there is none."""
+    """Return the recorded names by the servers' node ids; {} for a missing or damaged record."""
     try:
         return {id_: str(name) for id_, name in json_text.parse(text or "{}").items()}
     except (ValueError, AttributeError):
@@ -28,18 +28,19 @@ def parse(text: str | None) -> dict[str, str]:
 
 
 def dump(recorded: Mapping[str, str], voters: Mapping[str, str]) -> str:
-    """Return the text of a new record of these voters; names are by ids in both.
+    """Return the text of a new record of these voters. Both arguments map ids to names.
 
-    Consul has no name for a voter that it has not seen since its start. That one keeps the old one.
+    Consul has no name for a voter that it has not seen since its start, which keeps its recorded
+    name.
     """
     names = {}
     for id_, name in voters.items():
-        names[id_] = name if _is_name(name) else recorded.get(id_, name)
+        names[id_] = name if _is_node_name(name) else recorded.get(id_, name)
     return json.dumps(names, indent=2, sort_keys=True) + "\n"
 
 
 def add_to(raft: Raft, members: Iterable[Member], files: Files) -> Raft:
-    """Name the voters in raft; who is named nowhere keeps his address for a name."""
+    """Return `raft` with its peers' names; a peer without a known name keeps its address as one."""
     names = by_address(
         {peer.id: peer.address for peer in raft.peers},
         record=files.read(paths.VOTER_NAMES),
@@ -57,25 +58,26 @@ def by_address(
     gossip: str | None,
     members: Mapping[str, str],
 ) -> dict[str, str]:
-    """Return the servers' names by their addresses; `addresses` and `members` are by their ids.
+    """Return the servers' names by address; the keys of `addresses` and `members` are node ids.
 
-    `record` is the text of the record, which an older release has not written. Then `members` of
-    gossip are those that were alive since Consul's start, and `gossip`, the text of its file, has
-    those before.
+    `record` is the text of the record, which older releases do not write. Without it the names come
+    from `members`, the gossip members that have been alive since Consul's start, or else from
+    `gossip`, the text of Serf's snapshot file, which also has earlier members.
     """
     recorded = parse(record)
-    # It has a line `alive: NAME IP:PORT` for each time that somebody came (serf/snapshot.go).
+    # The file has a line `alive: NAME IP:PORT` for each time that a member joined
+    # (serf/snapshot.go).
     arrivals = re.findall(r"^alive: (\S+) (\S+):\d+$", gossip or "", re.MULTILINE)
     seen_before = {address: name for name, address in arrivals}
     names = {}
     for id_, address in addresses.items():
         for name in (recorded.get(id_), members.get(id_), seen_before.get(address)):
-            if name and _is_name(name):
+            if name and _is_node_name(name):
                 names[address] = name
                 break
     return names
 
 
-def _is_name(name: str) -> bool:
-    """Whether a node can have this name; others choose it, and it is shown in a command."""
+def _is_node_name(name: str) -> bool:
+    """Whether a node can have this name. Others choose it, and it is printed in a command."""
     return re.fullmatch(NODE_NAME, name) is not None

@@ -1,7 +1,8 @@
-"""A new server whose spec has `restore` admits nobody and makes no Swarm before the backup is back.
+"""Makes a new server whose spec has `restore` wait until the backup is restored.
 
-The step `quorum` asks here once Consul has a leader. The work is done by a process of its own
-(features/backups/restore.py): the agent's sandbox cannot write the Engine's data.
+Until then it admits no node and creates no Swarm. The step `quorum` calls this once Consul has a
+leader. The restore runs in a transient unit (features/backups/restore.py), because the agent's
+sandbox cannot write the Engine's data.
 """
 
 from __future__ import annotations
@@ -25,37 +26,43 @@ RESTORE = StartTransientUnit(
 
 
 @dataclass(frozen=True)
-class Restoration:
-    """One that is not done yet."""
+class UnfinishedRestore:
+    """A restore that has not finished yet."""
 
     progress: Progress
-    is_at_work: bool
+    is_running: bool
 
 
 def is_to_restore(spec: Spec, host: Host) -> bool:
-    """Only a server that has never been in a Swarm is: the key stays in its spec for ever."""
+    """Whether this server has to restore a backup.
+
+    The key `restore` stays in its spec for ever, so it counts only until the server is in a Swarm.
+    """
     if not spec.is_server or not spec.restore.sha256:
         return False
     return not host.files.exists(paths.SWARM_MODE)
 
 
 def seating_server(restored: Restored, members: Iterable[Member]) -> str:
-    """Return the one server that gives the places of lost nodes to new machines."""
+    """Return the one server that assigns the saved labels of lost nodes to replacement nodes."""
     servers = [member.name for member in members if member.server and member.alive]
     return restored.node if restored.node in servers else min(servers, default="")
 
 
-def observe(spec: NodeSpec, host: Host) -> Restoration | None:
+def observe(spec: NodeSpec, host: Host) -> UnfinishedRestore | None:
+    """Return None if there is nothing to restore, or the restore has finished."""
     if not is_to_restore(spec, host):
         return None
-    is_at_work = host.systemd.unit(paths.RESTORE_UNIT).is_active  # first: it says "done", then ends
+    # Read first, because the unit reports "done" before it ends.
+    is_running = host.systemd.unit(paths.RESTORE_UNIT).is_active
     progress = Progress.parse(host.files.read(paths.RESTORE_PROGRESS))
-    return None if progress.is_done else Restoration(progress, is_at_work)
+    return None if progress.is_done else UnfinishedRestore(progress, is_running)
 
 
-def diff(restoration: Restoration) -> Plan:
-    progress = restoration.progress
-    if not restoration.is_at_work:
+def diff(restore: UnfinishedRestore) -> Plan:
+    """Start the restore if it does not run; otherwise wait or block as its progress says."""
+    progress = restore.progress
+    if not restore.is_running:
         return change(RESTORE)
     if progress.fix:
         return block(progress.message, fix=progress.fix)

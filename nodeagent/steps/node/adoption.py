@@ -1,49 +1,45 @@
-"""A node whose Engine was in its Swarm before nodeagent came (`nodeagent adopt`).
+"""Handles a node whose Engine was in its Swarm before nodeagent was installed (`nodeagent adopt`).
 
-Its Swarm is its owner's: a server records it as the cluster's, and `reset` does not leave it. At
-first the node also stays *as found*: steps that would restart the Engine, or change what containers
-can reach, only say that they have something to do. The owner ends that, and can go back to it.
+That Swarm belongs to the owner: a server records it as the cluster's, and `reset` does not leave
+it. At first the node also stays *as found*: steps that would restart the Engine, or change what
+containers can reach, only report that they have something to do. The owner can end that state, and
+return to it.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Generic
 
 from nodeagent import paths
 from nodeagent.converge.plan import Observed, Plan, Step, done
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.machine.model import EngineInfo
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.spec import NodeSpec
 
-ADOPTED = "adopted"  # in the registrations of such a node
+ADOPTED = "adopted"  # a key in the service metadata of such a node
 
 
 @dataclass(frozen=True)
 class Adoption:
-    """What paths.ADOPTED holds."""
+    """The content of paths.ADOPTED."""
 
     node_id: str  # in the Swarm
-    address: str  # the cluster address that it had then
+    address: str  # its cluster address at the time of the adoption
     is_as_found: bool = True
 
     def dump(self) -> str:
-        return json.dumps(asdict(self)) + "\n"
+        return records.dump(self) + "\n"
 
     @classmethod
     def read(cls, files: Files) -> Adoption | None:
-        """Return None on a node that was not adopted; a damaged file keeps it as it was found."""
+        """Return None on a node that was not adopted. A damaged file counts as *as found*."""
         text = files.read(paths.ADOPTED)
         if text is None:
             return None
-        try:
-            data = json_text.parse(text)
-            return cls(str(data["node_id"]), str(data["address"]), data["is_as_found"] is not False)
-        except (ValueError, TypeError, KeyError):
-            return cls("", "")
+        return records.parse(cls, text) or cls("", "")
 
     @classmethod
     def is_of(cls, files: Files, engine: EngineInfo | None) -> bool:
@@ -56,10 +52,10 @@ class Adoption:
 
 @dataclass(frozen=True)
 class DeferredState(Generic[Observed]):
-    """The state of a step that `deferred` has wrapped."""
+    """The state of a step that `defer_while_as_found` has wrapped."""
 
     is_as_found: bool
-    of_step: Observed
+    step_state: Observed
 
 
 def deferred(
@@ -77,16 +73,16 @@ def deferred(
 
     def diff(spec: NodeSpec, state: DeferredState[Observed]) -> Plan:
         if not state.is_as_found:
-            return step.diff(spec, state.of_step)
-        undoing = undo(spec, state)
-        if not undoing.is_done:
-            return undoing
+            return step.diff(spec, state.step_state)
+        undo_plan = undo(spec, state)
+        if not undo_plan.is_done:
+            return undo_plan
         if as_found is not None:
-            return as_found(spec, state.of_step)
-        plan = step.diff(spec, state.of_step)
+            return as_found(spec, state.step_state)
+        plan = step.diff(spec, state.step_state)
         return plan if plan.is_done else done("as found, until `nodeagent adopt --options`")
 
     def undo(spec: NodeSpec, state: DeferredState[Observed]) -> Plan:
-        return step.undo(spec, state.of_step) if step.undo else done("")
+        return step.undo(spec, state.step_state) if step.undo else done("")
 
     return step.wrap(observe, diff, undo)

@@ -1,12 +1,12 @@
-"""Whether the disks are mounted that this node's data lies on.
+"""Checks that the disks with this node's data are mounted.
 
-A disk that is away at boot leaves an empty directory, and the Engine starts on that. If it joined
-the Swarm, it would be a new node under the old one's name and with its labels, and a database that
-is pinned to them would begin empty. So the step `identity` asks here before anything else is done.
+A disk that is missing at boot leaves an empty directory, and the Engine starts on that. If it
+joined the Swarm, it would be a new node with the old one's name and labels, and a database that is
+pinned to them would start empty. So the step `identity` runs this check before anything else.
 
-What belongs where is known from systemd, which has a unit for each line of fstab(5). Disks that ZFS
-or a script mounts are known from `paths.DISKS`, where a node notes on which disks it is. That file
-is in /etc, because `paths.STATE` can be what is away.
+The expected mounts are known from systemd, which has a unit for each line of fstab(5). Disks that
+ZFS or a script mounts are known from `paths.DISKS`, where a node records which disks its data is
+on. That file is in /etc, because `paths.STATE` can be on the missing disk.
 
 A node that has its data is never held up, whatever fstab says. The reasons are in
 docs/decisions/0021-a-disk-that-is-away.md.
@@ -18,13 +18,14 @@ import json
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Annotated
 
 from nodeagent import paths
 from nodeagent.converge.changes import RemoveFile, RestartUnit, WriteFile
 from nodeagent.converge.plan import Plan, block, change, wait
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Mount
 from nodeagent.machine.protocols import Host
 from nodeagent.steps.swarm import mode
@@ -32,15 +33,17 @@ from nodeagent.steps.swarm import mode
 CONTAINERD_UNIT = "containerd.service"
 CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
 CONTAINERD_ROOT = Path("/var/lib/containerd")  # where Engine 29 keeps images and layers
-_GIVE_UP = f"if that data is lost for good: rm {paths.DISKS}, and this node joins as a new one"
+_FIX_IF_DATA_IS_LOST = (
+    f"if that data is lost for good: rm {paths.DISKS}, and this node joins as a new one"
+)
 
 
 @dataclass(frozen=True)
-class Disk:
-    """Where a directory lay when this node was last well."""
+class DataDisk:
+    """The disk that a directory was on when this node was last healthy."""
 
-    place: str  # where the disk was mounted
-    disk: str  # as `Mount.disk`
+    mount_point: Annotated[str, records.Key("place")]
+    disk: str  # the device or file system, named as in `Mount`
 
 
 @dataclass(frozen=True)
@@ -48,68 +51,70 @@ class DisksState:
     """The directories in which this node keeps its data, and what is known of their disks."""
 
     mounts: Mapping[Path, Sequence[Mount]] = field(default_factory=dict)  # by directory
-    recorded: Mapping[Path, Disk] = field(default_factory=dict)  # by directory
+    recorded: Mapping[Path, DataDisk] = field(default_factory=dict)  # by directory
     has_identity: bool = True
-    has_consul: bool = True  # Consul's data
-    has_swarm: bool = True  # the Engine's data has a membership in a Swarm
+    has_consul_data: bool = True
+    has_swarm_state: bool = True  # the Engine's data says that it is in a Swarm
     has_containers: bool = True
-    # By unit, the disk that was mounted over its files after its start:
+    # By unit, the disk that was mounted over the unit's files after it had started:
     late: Mapping[str, Mount] = field(default_factory=dict)
-    containers: Sequence[str] = ()  # of the Engine, if it is among them
+    containers: Sequence[str] = ()  # the Engine's, if it is one of those units
 
-    def is_away(self, directory: Path) -> bool:
-        """Whether nothing is mounted any more where this directory's disk was."""
+    def is_disk_missing(self, directory: Path) -> bool:
+        """Whether nothing is mounted any more at this directory's recorded mount point."""
         disk = self.recorded.get(directory)
         if disk is None:
             return False
-        places = [str(mount.place) for mount in self.mounts[directory] if mount.is_mounted]
-        return disk.place not in places
+        mount_points = [str(mount.place) for mount in self.mounts[directory] if mount.is_mounted]
+        return disk.mount_point not in mount_points
 
     def has_data(self, directory: Path) -> bool:
-        """Whether a directory has what this node has kept in it."""
+        """Whether a directory contains the data that this node has stored in it."""
         if directory == paths.STATE:
             return self.has_identity
-        if self.is_away(directory):  # what is there may have come since
-            return self.has_swarm and directory != paths.CONSUL_DATA
+        if self.is_disk_missing(directory):  # the files that are there may have been created since
+            return self.has_swarm_state and directory != paths.CONSUL_DATA
         if directory == paths.CONSUL_DATA:
-            return self.has_consul
-        return self.has_swarm or self.has_containers
+            return self.has_consul_data
+        return self.has_swarm_state or self.has_containers
 
 
 def observe(host: Host) -> DisksState:
-    """Look at the disks of this node's data; the Engine is asked only if one has come late."""
+    """Observe this node's data disks; the Engine is queried only if one was mounted late."""
     data_root = mode.data_root(host)
     containerd_root = root_of_containerd(host.files.read(CONTAINERD_CONFIG))
-    # The files come first: to look at them mounts what systemd mounts on demand.
+    # The files come first, because accessing them triggers systemd's automounts.
     has_identity = host.files.exists(paths.IDENTITY)
     has_swarm = host.files.exists(data_root / mode.SWARM_STATE)
     containers = host.files.names(data_root / "containers")
     consul_files = host.files.names(paths.CONSUL_DATA)
     state = DisksState(
         mounts=host.systemd.mounts(paths.STATE, paths.CONSUL_DATA, data_root, containerd_root),
-        recorded=_parse(host.files.read(paths.DISKS)),
+        recorded=_parse_record(host.files.read(paths.DISKS)),
         has_identity=has_identity,
-        has_consul=bool(consul_files),
-        has_swarm=has_swarm,
+        has_consul_data=bool(consul_files),
+        has_swarm_state=has_swarm,
         has_containers=bool(containers),
     )
-    users = {
+    directories_by_unit = {
         CONTAINERD_UNIT: containerd_root,
         paths.SYSTEM_ENGINE_UNIT: paths.STATE,
         paths.CONSUL_UNIT: paths.CONSUL_DATA,
         paths.ENGINE_UNIT: data_root,
     }
-    return _with_late_disks(host, state, users)
+    return _with_late_mounts(host, state, directories_by_unit)
 
 
-def _with_late_disks(host: Host, state: DisksState, users: Mapping[str, Path]) -> DisksState:
-    """Add which daemons go on with files that a disk has hidden since they started.
+def _with_late_mounts(
+    host: Host, state: DisksState, directories_by_unit: Mapping[str, Path]
+) -> DisksState:
+    """Add the daemons that still use files which a later mount has hidden.
 
-    An Engine that is in a Swarm is left alone, as what it has is what this node has. So is its
-    containerd, which would end the containers that it does not find.
+    An Engine that is in a Swarm is left alone, because the files that it uses are this node's data.
+    So is its containerd, which after a restart would end the containers that it does not find.
     """
     late = {}
-    for unit_name, directory in users.items():
+    for unit_name, directory in directories_by_unit.items():
         for mount in state.mounts[directory]:
             if not mount.is_mounted:
                 continue
@@ -129,68 +134,68 @@ def _with_late_disks(host: Host, state: DisksState, users: Mapping[str, Path]) -
 
 
 def root_of_containerd(config: str | None) -> Path:
-    """Return the directory in which containerd keeps images, by the text of its config.toml.
+    """Return the directory in which containerd keeps images, given the text of its config.toml.
 
-    `root` is a key of the whole file, so it stands before the first table. There is no parser for
-    TOML in Python 3.10.
+    `root` is a top-level key, so it comes before the first table. Python 3.10 has no TOML parser.
     """
     before_tables = re.split(r"^\s*\[", config or "", maxsplit=1, flags=re.M)[0]
     root = re.search(r"""^\s*root\s*=\s*(["'])(/.*?)\1""", before_tables, re.M)
     return Path(root[2]) if root else CONTAINERD_ROOT
 
 
-# -- what keeps a node from its data
+# -- disks that are missing or were mounted late
 
 
 def find_trouble(state: DisksState) -> Plan | None:
-    """Return what keeps this node from its data; None if it has it, or never had any."""
+    """Wait or block if a data disk is missing; None if the node has its data, or never had any."""
     for directory, mounts in state.mounts.items():
         if state.has_data(directory):
             continue
         for mount in mounts:
             if not mount.is_mounted:
-                return _mount_missing(mount)
+                return _await_mount(mount)
         disk = state.recorded.get(directory)
         if disk is None:
             continue
-        if state.is_away(directory):
+        if state.is_disk_missing(directory):
             return block(
                 f"the disk with this node's data is not mounted: it was {disk.disk} at "
-                f"{disk.place}",
-                fix=f"mount {disk.disk} {shlex.quote(disk.place)}; {_GIVE_UP}",
+                f"{disk.mount_point}",
+                fix=f"mount {disk.disk} {shlex.quote(disk.mount_point)}; {_FIX_IF_DATA_IS_LOST}",
             )
-        current = _innermost(mounts)
+        current = _innermost_disk(mounts)
         if current is not None and _is_other_disk(disk, current):
             return block(
                 f"this node's data was on {disk.disk}; now {current.disk} is mounted at "
-                f"{current.place}, and has none of it",
-                fix=f"mount {disk.disk} there, and restart docker.service; {_GIVE_UP}",
+                f"{current.mount_point}, and has none of it",
+                fix=f"mount {disk.disk} there, and restart docker.service; {_FIX_IF_DATA_IS_LOST}",
             )
     return None
 
 
-def _mount_missing(mount: Mount) -> Plan:
-    """A file tells systemd what belongs there."""
+def _await_mount(mount: Mount) -> Plan:
+    """Wait or block for a mount that is configured for systemd, but not mounted."""
     if mount.is_awaited:
         return wait(f"{mount.disk} to be mounted at {mount.place}, where this node's data belongs")
-    place = shlex.quote(str(mount.place))
+    mount_point = shlex.quote(str(mount.place))
     return block(
         f"the disk with this node's data is not mounted: {mount.disk} at {mount.place}",
-        fix=f"systemctl start {place}; if that disk is gone for good: take it out of {mount.file}, "
-        "and systemctl daemon-reload",
+        fix=f"systemctl start {mount_point}; if that disk is gone for good: take it out of "
+        f"{mount.file}, and systemctl daemon-reload",
     )
 
 
-def _is_other_disk(before: Disk, now: Disk) -> bool:
-    """Whether these are two disks for certain: a name such as /dev/sdb can change at each boot."""
+def _is_other_disk(before: DataDisk, now: DataDisk) -> bool:
+    """Whether these are certainly two disks: a name such as /dev/sdb can change at each boot."""
     names = (before.disk, now.disk)
     return before.disk != now.disk and not any(name.startswith("/dev/") for name in names)
 
 
-def use_late_disks(state: DisksState) -> Plan | None:
-    """Have daemons that were there before their disk start again; None if there are none.
+def restart_for_late_mounts(state: DisksState) -> Plan | None:
+    """Restart the daemons that started before their disk was mounted; None if there are none.
 
-    Containers that the Engine has made meanwhile are the owner's, and would be out of his sight.
+    Blocks if the Engine has created containers meanwhile: they are the owner's, and would be hidden
+    after the restart.
     """
     if not state.late:
         return None
@@ -199,7 +204,7 @@ def use_late_disks(state: DisksState) -> Plan | None:
         units = " ".join(state.late)
         return block(
             "the Engine has started before the disk with its data was mounted, and has made "
-            f"containers beside that: {names}",
+            f"containers outside that disk: {names}",
             fix=f"once nobody needs what is in them: systemctl restart {units}",
         )
     restarts = []
@@ -212,36 +217,36 @@ def use_late_disks(state: DisksState) -> Plan | None:
 # -- the record
 
 
-def keep_record(state: DisksState) -> Plan | None:
-    """Write down on which disks this node's data lies, or will lie; None if that is known."""
+def update_record(state: DisksState) -> Plan | None:
+    """Record which disks this node's data is on, or will be on; None if that is up to date."""
     disks = {}
     for directory, mounts in state.mounts.items():
-        disk = _innermost(mounts)
+        disk = _innermost_disk(mounts)
         if disk is not None:
             disks[directory] = disk
     if disks == state.recorded:
         return None
     if not disks:
         return change(RemoveFile(paths.DISKS))
-    data = {str(directory): asdict(disk) for directory, disk in disks.items()}
+    data = {str(directory): records.to_json(disk) for directory, disk in disks.items()}
     text = json.dumps(data, indent=2)
     return change(WriteFile(paths.DISKS, f"{text}\n", 0o600))
 
 
-def _innermost(mounts: Sequence[Mount]) -> Disk | None:
-    """Return the disk that a directory is on; None for the one with the machine's root."""
+def _innermost_disk(mounts: Sequence[Mount]) -> DataDisk | None:
+    """Return the disk that a directory is on; None for the root file system."""
     mounted = [mount for mount in mounts if mount.is_mounted]
     if not mounted:
         return None
-    return Disk(str(mounted[-1].place), mounted[-1].disk)
+    return DataDisk(str(mounted[-1].place), mounted[-1].disk)
 
 
-def _parse(text: str | None) -> dict[Path, Disk]:
-    """Return the record; one that cannot be read is as good as none."""
+def _parse_record(text: str | None) -> dict[Path, DataDisk]:
+    """Return the recorded disks by directory; a damaged record counts as empty."""
     recorded = {}
     try:
         for directory, disk in json_text.parse(text or "{}").items():
-            recorded[Path(directory)] = Disk(str(disk["place"]), str(disk["disk"]))
-    except (ValueError, TypeError, KeyError, AttributeError):
+            recorded[Path(directory)] = records.from_json(DataDisk, disk)
+    except (ValueError, AttributeError):
         return {}
     return recorded

@@ -1,32 +1,31 @@
-"""The step `identity`: this node's data is here and is its own, and it has one address.
+"""The step `identity`: checks that this node's data is present and its own, and finds its address.
 
-A disk that was copied from a member, by a snapshot or an image, brings that member's state along:
-its node id in Consul, its certificate in the Swarm. The copy must not go on as that member. So
-every node keeps a `Record` of itself in identity.json, and compares it with the machine it finds
-itself on (docs/decisions/0014).
+A disk that was copied from a member, by a snapshot or an image, contains that member's state: its
+node id in Consul and its certificate in the Swarm. The copy must not act as that member. So every
+node keeps an `IdentityRecord` in identity.json, and compares it with the machine that it runs on
+(docs/decisions/0014).
 
-This step only recognises a copy and stops what runs by it. The state is put aside at boot, before
-any daemon starts, by nodeagent-identity.service (agent/cloned_disk.py). `diagnose` asks
-`Record.is_of`, too, so that all three agree on what a copy is.
+This step only detects a copy, and stops the daemons that use the copied state. That state is moved
+away at boot, before any daemon starts, by nodeagent-identity.service (agent/cloned_disk.py).
+`diagnose` also calls `IdentityRecord.is_same_machine`, so that all three agree on what a copy is.
 
-identity.json outlives upgrades and downgrades. A new field needs a default, for the files that
-older releases wrote; older releases ignore fields that they do not know.
+identity.json is kept across upgrades and downgrades. A new field needs a default, for the files
+that older releases wrote; older releases ignore fields that they do not know.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import re
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Literal
 
 from nodeagent import __version__, paths
 from nodeagent.converge.changes import RemoveContainer, RestartUnit, StopUnit, WriteFile
 from nodeagent.converge.plan import Plan, Step, block, change, done
 from nodeagent.errors import HostError
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.model import short_name
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.address import NoAddress, address_of
@@ -38,8 +37,8 @@ from nodeagent.steps.node.data_disks import DisksState
 
 NODE_NAME = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"  # RFC 1123; Network.hostname() is lower case
 
-# Instance ids that name no machine: what cloud-init calls every machine to which its provider gave
-# no name (its folder sources/), and what cloud-localds and common templates call all of theirs.
+# Instance ids that identify no machine: cloud-init's defaults for a provider that gives none (its
+# folder sources/), and the fixed ids of cloud-localds and common templates.
 NO_INSTANCE = (
     "iid-datasource",
     "iid-datasource-none",
@@ -56,32 +55,31 @@ NO_INSTANCE = (
 
 HOSTNAME = Path("/etc/hostname")  # the name for the next boot, hostname(5)
 
-# All that runs by the state that a copied disk brings along: units, and containers in the System
-# Engine.
-DAEMONS = (paths.ENGINE_UNIT, paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT)
-_CONTAINERS = (membership.MANAGER, membership.JOIN, consul_config.CONTAINER)
+# The units, and the containers in the System Engine, that use the state on a copied disk.
+STATEFUL_UNITS = (paths.ENGINE_UNIT, paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT)
+_STATEFUL_CONTAINERS = (membership.MANAGER, membership.JOIN, consul_config.CONTAINER)
 
 # The format of everything in paths.STATE. Raise it only when an older nodeagent would misread what
 # this one writes: this step then blocks there, and says to install a newer release.
-FORMAT = 1
+STATE_FORMAT = 1
 INSTALL_NEWER = "install the release that was here, or a later one"
 
 
 class NewerStateError(ValueError):
-    """Somebody installed an older nodeagent than the one that has written this node's state."""
+    """The installed nodeagent is older than the one that has written this node's state."""
 
 
 @dataclass(frozen=True)
 class Record:
-    """What identity.json holds: whose state is on this disk, and how that node was made."""
+    """The content of identity.json: whose state is on this disk, and how that node was set up."""
 
     cluster: str
     machine_id: str  # of /etc/machine-id
-    security: str = "off"  # on | off; files without it are from when there was no choice
+    security: str = "off"  # on | off; files without it are from releases that had no security
     role: str = ""
     address: str = ""  # the node's address in the cluster
-    instance: str = ""  # the provider's name of the machine: cloud-init's instance-id
-    product: str = ""  # the firmware's name of the machine: product_uuid
+    instance: str = ""  # cloud-init's instance-id, which the provider assigns
+    product: str = ""  # the firmware's product_uuid
     hostname: str = ""
     datacenter: str = ""
     domain: str = ""
@@ -91,52 +89,53 @@ class Record:
     def parse(cls, text: str) -> Record:
         """Return the record in this text of identity.json.
 
-        Raises ValueError, TypeError or KeyError when it names no machine, and of these
-        NewerStateError when a newer release wrote it.
+        Raises ValueError if the text is damaged, and its subclass NewerStateError if a newer
+        release wrote it.
         """
-        data: dict[str, Any] = {**json_text.parse(text)}
-        if int(data.get("format", 1)) > FORMAT:
+        data = json_text.parse(text)
+        # The format is checked first, because a newer one may have other fields and types.
+        if isinstance(data, dict) and int(str(data.get("format", 1))) > STATE_FORMAT:
             raise NewerStateError(
                 f"a newer nodeagent has written {paths.STATE} (format {data['format']}, and "
-                f"{__version__} reads {FORMAT})"
+                f"{__version__} reads {STATE_FORMAT})"
             )
-        values = {}
-        for name in cls.__dataclass_fields__:
-            if name in data:
-                values[name] = str(data[name])
-        return cls(**values)  # a TypeError where a field without a default is missing
+        return records.from_json(cls, data)
 
     def dump(self) -> str:
-        return json.dumps(asdict(self)) + "\n"
+        return records.dump(self) + "\n"
 
     def is_of(self, other: Record, *, in_container: bool, is_original_alive: bool) -> bool:
-        """Whether both records are of one machine.
+        """Whether both records describe the same machine.
 
-        The provider's name decides where both have one. The machine-id alone proves little: it is
-        copied with the disk, and somebody may make a new one. Nor does the firmware's name: several
-        machines on one host can share it.
+        The instance id decides if both have one. The machine-id alone proves little: it is copied
+        with the disk, and somebody may generate a new one. The same goes for the product UUID,
+        which several machines on one host can share.
 
-        `in_container` and `is_original_alive` say how much the other signs prove if the provider's
-        name is another one.
+        `in_container` and `is_original_alive` say how much the other fields prove if the instance
+        ids differ.
         """
         if self.instance and self.instance == other.instance:
             return True
         if self.instance and other.instance:
-            has_own_name = not in_container and not is_original_alive
-            return self._is_renamed(other, in_container=in_container, has_own_name=has_own_name)
+            trusts_hostname = not in_container and not is_original_alive
+            return self._has_only_new_instance_id(
+                other, in_container=in_container, trusts_hostname=trusts_hostname
+            )
         if self.machine_id != other.machine_id:
             return False
         if not self.product or not other.product:
             return True
         return self.product == other.product
 
-    def _is_renamed(self, other: Record, *, in_container: bool, has_own_name: bool) -> bool:
-        """Whether the provider has given one machine a new name.
+    def _has_only_new_instance_id(
+        self, other: Record, *, in_container: bool, trusts_hostname: bool
+    ) -> bool:
+        """Whether the provider has given the same machine a new instance id.
 
         Proxmox and LXD do that when its user-data or host name is edited, and Proxmox also when its
-        address is. The machine-id, the firmware's name and the address must then be the same; with
-        `has_own_name`, the host name may do in place of the address. In a container root may not be
-        able to read the firmware's name, which is the host's anyway.
+        address is. The machine-id, the product UUID and the address must then be the same; with
+        `trusts_hostname`, the same host name can stand in for the address. In a container, root may
+        not be able to read the product UUID, which is the host's anyway.
         """
         if not self.machine_id or self.machine_id != other.machine_id:
             return False
@@ -146,33 +145,33 @@ class Record:
             return False
         if self.address and self.address == other.address:
             return True
-        if not has_own_name or not self.hostname:
+        if not trusts_hostname or not self.hostname:
             return False
         return self.hostname == other.hostname
 
 
 @dataclass(frozen=True)
 class IdentityState:
-    """This machine, and what identity.json says of the one whose state is here."""
+    """This machine, and what identity.json says about the machine whose state is on this disk."""
 
     machine_id: str
     hostname: str
     address: str  # "": it has none that the spec allows, for the reason in address_problem
     address_problem: str
     recorded: str | None  # the text of identity.json; None: there is none yet
-    instance: str = ""  # as in Record, but "" for ids that name no machine
+    instance: str = ""  # as in the record, but "" for PLACEHOLDER_INSTANCE_IDS
     product: str = ""
-    running: tuple[str, ...] = ()  # those of DAEMONS that run, start or stop
-    containers: tuple[str, ...] = ()  # ours in the System Engine that are not to run as things are
-    namesake: str = ""  # the address at which the machine lives that this disk was copied from
-    is_formed: bool = False  # it has been in its cluster
-    keeps_name: bool = False  # in its record: a renamed worker first gives up its old name
-    in_container: bool = False  # and shares its firmware with others
-    original: str = ""  # where a machine still answers that may be the one this was restored from
+    running: tuple[str, ...] = ()  # those of STATEFUL_UNITS that are running, starting or stopping
+    containers: tuple[str, ...] = ()  # ours in the System Engine that have to be removed
+    namesake_address: str = ""  # of this disk's original, if that is alive and has the same name
+    has_joined_swarm: bool = False
+    keeps_recorded_name: bool = False  # a renamed worker first has to leave under its old name
+    in_container: bool = False  # so it shares its product UUID with others
+    original_address: str = ""  # of a live machine from whose backup this one may be restored
     disks: DisksState = field(default_factory=DisksState)
 
     def wanted(self, spec: NodeSpec) -> Record:
-        """Return the record that this machine is to have under this spec."""
+        """Return the record that this machine should have under this spec."""
         return Record(
             cluster=spec.cluster,
             machine_id=self.machine_id,
@@ -184,19 +183,19 @@ class IdentityState:
             hostname=self.hostname,
             datacenter=spec.datacenter,
             domain=spec.domain,
-            format=str(FORMAT),
+            format=str(STATE_FORMAT),
         )
 
     def copied_from(self, spec: NodeSpec) -> Record | None:
-        """Return what is recorded if that is another machine, None if it is this one.
+        """Return the record if it describes another machine; None if it describes this one.
 
-        Raises ValueError, TypeError or KeyError when the record cannot be read.
+        Raises ValueError if the record cannot be read.
         """
         if self.recorded is None:
             return None
         recorded = Record.parse(self.recorded)
         this_machine = self.wanted(spec)
-        is_original_alive = self.original != ""
+        is_original_alive = self.original_address != ""
         if recorded.is_of(
             this_machine, in_container=self.in_container, is_original_alive=is_original_alive
         ):
@@ -210,20 +209,20 @@ class IdentityState:
 
 
 def is_machine_id(text: str) -> bool:
-    """Whether /etc/machine-id has an id; for these two texts systemd makes one, machine-id(5)."""
+    """Whether /etc/machine-id has an id. With these two texts systemd makes one: machine-id(5)."""
     return text not in ("", "uninitialized")
 
 
 def observe(spec: NodeSpec, host: Host) -> IdentityState:
-    """Look at the machine and, where its disk may be a copy, for what else that would disturb."""
+    """Observe the machine and its disks, and find containers that must not run with their state."""
     state = replace(look(spec, host), disks=data_disks.observe(host))
     unwanted: tuple[str, ...] = ()
     if data_disks.find_trouble(state.disks):
-        unwanted = (membership.JOIN,)  # it offers an Engine without its data to a classic Swarm
+        unwanted = (membership.JOIN,)  # it would offer a classic Swarm an Engine without its data
     if state.recorded is None:
-        state = replace(state, namesake=_living_namesake(state, host))
+        state = replace(state, namesake_address=_find_live_namesake(state, host))
     elif is_copied(spec, state):
-        unwanted = _CONTAINERS
+        unwanted = _STATEFUL_CONTAINERS
     if not unwanted or host.system_engine.info() is None:  # without it no container runs
         return state
     containers = tuple(name for name in unwanted if host.system_engine.container(name))
@@ -231,7 +230,7 @@ def observe(spec: NodeSpec, host: Host) -> IdentityState:
 
 
 def look(spec: NodeSpec, host: Host) -> IdentityState:
-    """Return what can be seen while no daemon runs yet, as at boot."""
+    """Return what can be observed while no daemon runs yet, as at boot."""
     try:
         address = address_of(spec, host)
         address_problem = ""
@@ -248,9 +247,9 @@ def look(spec: NodeSpec, host: Host) -> IdentityState:
     instance = read(paths.INSTANCE_ID)
     if instance in NO_INSTANCE:
         instance = ""
-    keeps_name = False
+    keeps_recorded_name = False
     if spec.role == "worker":
-        keeps_name = read(paths.SWARM_MODE) == "native"
+        keeps_recorded_name = read(paths.SWARM_MODE) == "native"
     state = IdentityState(
         machine_id=read(paths.MACHINE_ID),
         hostname=host.network.hostname(),
@@ -258,30 +257,30 @@ def look(spec: NodeSpec, host: Host) -> IdentityState:
         address_problem=address_problem,
         recorded=host.files.read(paths.IDENTITY),
         instance=instance,
-        product=_product(host),
+        product=_read_product_uuid(host),
         in_container=host.files.exists(paths.IN_CONTAINER),
-        running=tuple(unit for unit in DAEMONS if is_running(unit)),
-        is_formed=host.files.exists(paths.SWARM_MODE),
-        keeps_name=keeps_name,
+        running=tuple(unit for unit in STATEFUL_UNITS if is_running(unit)),
+        has_joined_swarm=host.files.exists(paths.SWARM_MODE),
+        keeps_recorded_name=keeps_recorded_name,
     )
-    return replace(state, original=_living_original(state, host))
+    return replace(state, original_address=_find_live_original(state, host))
 
 
-def _product(host: Host) -> str:
-    """Return the firmware's name of the machine; "" where there is none that root can read.
+def _read_product_uuid(host: Host) -> str:
+    """Return the firmware's product UUID; "" if there is none, or root cannot read it.
 
-    In an unprivileged container the file belongs to the root of the machine outside.
+    In an unprivileged container the file belongs to the host's root.
     """
     with contextlib.suppress(HostError):
         return (host.files.read(paths.PRODUCT_UUID) or "").strip()
     return ""
 
 
-def _living_original(state: IdentityState, host: Host) -> str:
-    """Return the recorded address if another machine has it now; "" if not.
+def _find_live_original(state: IdentityState, host: Host) -> str:
+    """Return the recorded address if another machine's Consul answers there; otherwise "".
 
-    Only asked after the provider's name of the machine has changed. A machine restored from a
-    backup beside its original has the same host name, which then proves nothing.
+    This is checked only after the instance id has changed. A machine that is restored from a backup
+    while its original still runs has the same host name, which then proves nothing.
     """
     recorded = _parse_or_none(state.recorded)
     if recorded is None or recorded.instance in ("", state.instance):
@@ -292,11 +291,14 @@ def _living_original(state: IdentityState, host: Host) -> str:
         own_address = interface.address.partition("/")[0]
         if own_address == recorded.address:
             return ""
-    return _if_consul_answers(recorded.address, host)
+    return _address_if_consul_answers(recorded.address, host)
 
 
-def _living_namesake(state: IdentityState, host: Host) -> str:
-    """Return where the machine lives whose state was last put aside here, if it has this name."""
+def _find_live_namesake(state: IdentityState, host: Host) -> str:
+    """Return the address of this disk's original if it is alive and has this host name; else "".
+
+    The original is the machine whose state was most recently moved to paths.QUARANTINE.
+    """
     numbers = [int(name) for name in host.files.names(paths.QUARANTINE) if name.isdigit()]
     if not numbers:
         return ""
@@ -307,20 +309,21 @@ def _living_namesake(state: IdentityState, host: Host) -> str:
         return ""
     if former.address in ("", state.address):
         return ""
-    return _if_consul_answers(former.address, host)
+    return _address_if_consul_answers(former.address, host)
 
 
-def _if_consul_answers(address: str, host: Host) -> str:
+def _address_if_consul_answers(address: str, host: Host) -> str:
+    """Return the address if Consul's gossip port is reachable there; otherwise ""."""
     if host.network.reaches(f"{address}:{paths.CONSUL_GOSSIP_PORT}"):
         return address
     return ""
 
 
 def _parse_or_none(text: str | None) -> Record | None:
-    """For those who can do without the record; `diff` tells the operator what is wrong with it."""
+    """Return None for a missing or unreadable record; `diff` reports what is wrong with it."""
     try:
         return Record.parse(text or "")
-    except (ValueError, TypeError, KeyError):
+    except ValueError:
         return None
 
 
@@ -328,7 +331,7 @@ def is_copied(spec: NodeSpec, state: IdentityState) -> bool:
     """Whether this disk's state belongs to another machine, as far as its record can be read."""
     try:
         return state.has_machine_id and state.copied_from(spec) is not None
-    except (ValueError, TypeError, KeyError):
+    except ValueError:
         return False
 
 
@@ -341,7 +344,7 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
         )
     if not state.has_machine_id:
         return block(f"{paths.MACHINE_ID} is empty", fix="systemd-machine-id-setup, then reboot")
-    disk_trouble = data_disks.find_trouble(state.disks)
+    missing_disk_plan = data_disks.find_trouble(state.disks)
     try:
         copied_from = state.copied_from(spec)
         recorded = None
@@ -349,22 +352,24 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
             recorded = Record.parse(state.recorded)
     except NewerStateError as error:
         return block(str(error), fix=INSTALL_NEWER)
-    except (ValueError, TypeError, KeyError):
+    except ValueError:
         return block(
             f"{paths.IDENTITY} does not name the machine that it belongs to",
             fix=f"if this machine has always been in cluster {spec.cluster}: rm {paths.IDENTITY}",
         )
-    if copied_from is not None and (state.running or not disk_trouble):
-        return _give_up_copied_state(state)
-    if disk_trouble:
+    if copied_from is not None and (state.running or not missing_disk_plan):
+        return _quarantine_copied_state(state)
+    if missing_disk_plan:
         removals = [RemoveContainer(name) for name in state.containers]
-        return change(*removals) if removals else disk_trouble
-    disk_plan = data_disks.use_late_disks(state.disks) or data_disks.keep_record(state.disks)
-    return disk_plan or _no_place(state) or _keep_record(spec, state, recorded)
+        return change(*removals) if removals else missing_disk_plan
+    disk_plan = data_disks.restart_for_late_mounts(state.disks) or data_disks.update_record(
+        state.disks
+    )
+    return disk_plan or _check_address_and_name(state) or _update_record(spec, state, recorded)
 
 
-def _give_up_copied_state(state: IdentityState) -> Plan:
-    """Stop what runs by another machine's state, and have that put aside as at boot."""
+def _quarantine_copied_state(state: IdentityState) -> Plan:
+    """Stop what uses another machine's state, and have that state moved away as at boot."""
     units_to_stop: tuple[str, ...] = ()
     if state.running:
         # The socket first: it would start the Engine again.
@@ -377,34 +382,36 @@ def _give_up_copied_state(state: IdentityState) -> Plan:
     )
 
 
-def _no_place(state: IdentityState) -> Plan | None:
-    """Return why this machine cannot be in the cluster under its address or its name, if so."""
+def _check_address_and_name(state: IdentityState) -> Plan | None:
+    """Block if this machine cannot be in the cluster with its address or its name; else None."""
     if state.address_problem:
         return block(state.address_problem, fix=f"edit address in {paths.SPEC}")
-    if state.namesake:
-        # In Consul it would take the name's services and checks for its own, and end them.
+    if state.namesake_address:
+        # In Consul it would treat that node's services and checks as its own, and deregister them.
         return block(
-            f"this disk was copied from {state.hostname}, which runs at {state.namesake}, and "
-            "this machine has its name",
+            f"this disk was copied from {state.hostname}, which runs at {state.namesake_address}, "
+            "and this machine has its name",
             fix="hostnamectl set-hostname NAME, on this one",
         )
     return None
 
 
-def _keep_record(spec: NodeSpec, state: IdentityState, recorded: Record | None) -> Plan:
-    """Write or update this node's record; block for what a running node cannot change."""
+def _update_record(spec: NodeSpec, state: IdentityState, recorded: Record | None) -> Plan:
+    """Write or update this node's record; block on settings that a running node cannot change."""
     record = state.wanted(spec)
     if (spec.consul.port_offset or 0) != paths.CONSUL_OFFSET:
         offset = paths.CONSUL_OFFSET or "no value"
         return block(
             f"this node was installed with {offset} for consul.port_offset",
-            fix=f"put that back in {paths.SPEC}" if state.is_formed else "nodeagent install",
+            fix=f"restore that setting in {paths.SPEC}"
+            if state.has_joined_swarm
+            else "nodeagent install",
         )
     if recorded is None:
-        return _write(record)
+        return _write_record(record)
 
     fixed_keys = ["cluster"]
-    if state.is_formed:
+    if state.has_joined_swarm:
         # Consul would restart with the new ones, and no member would know this node any more.
         fixed_keys += ["datacenter", "domain"]
     for key in fixed_keys:
@@ -413,35 +420,35 @@ def _keep_record(spec: NodeSpec, state: IdentityState, recorded: Record | None) 
         if recorded_value not in ("", spec_value):
             return block(
                 f"this node is in {key} {recorded_value}, and the spec says {spec_value}",
-                fix=f"put {key}: {recorded_value} back into {paths.SPEC}",
+                fix=f"restore `{key}: {recorded_value}` in {paths.SPEC}",
             )
     if recorded.security != record.security:
         return block(
             f"security was {recorded.security} when this node was created, and the spec says "
             f"{record.security}: a running cluster cannot be switched",
-            fix=f"put it back in {paths.SPEC}, or create a new cluster",
+            fix=f"restore the old setting in {paths.SPEC}, or create a new cluster",
         )
 
-    # A new role or name is recorded by the step `role` (operations/leave/leave_cluster.py), which first takes the
-    # node out of the old one.
+    # A new role or name is recorded by the step `role` (operations/leave/leave_cluster.py), which
+    # first takes the node out of the cluster under the old one.
     record = replace(record, role=recorded.role or spec.role)
-    if state.keeps_name and recorded.hostname:
+    if state.keeps_recorded_name and recorded.hostname:
         record = replace(record, hostname=recorded.hostname)
     if recorded != record:
-        return _write(record)
+        return _write_record(record)
     return done(f"{state.hostname} at {state.address}")
 
 
-def _write(record: Record) -> Plan:
+def _write_record(record: Record) -> Plan:
     return change(WriteFile(paths.IDENTITY, record.dump(), 0o600))
 
 
 def former_name(spec: NodeSpec, host: Host) -> str:
     """Return the name under which this worker is in its cluster, if it was renamed since; else "".
 
-    Only a name that the next boot will have, too, counts as the new one: until DHCP or cloud-init
-    has spoken, a machine may have another for a moment. In a classic Swarm the Engine's certificate
-    has the name, and this is always "".
+    A new name counts only if the next boot will have it, too: until DHCP or cloud-init has set the
+    name, a machine may briefly have another one. In a classic Swarm the name is in the Engine's
+    certificate, and the result is always "".
     """
     recorded = _parse_or_none(host.files.read(paths.IDENTITY))
     if recorded is None or recorded.role != "worker":
@@ -455,7 +462,7 @@ def former_name(spec: NodeSpec, host: Host) -> str:
     if short_name(next_hostname) != hostname:
         return ""
     state = look(spec, host)
-    if not state.has_machine_id or not state.keeps_name:
+    if not state.has_machine_id or not state.keeps_recorded_name:
         return ""
     if state.copied_from(spec) is not None:
         return ""
@@ -466,24 +473,24 @@ def recorded_address(files: Files) -> str:
     """Return this node's address in its cluster; "" where no readable record has one."""
     try:
         return Record.parse(files.read(paths.IDENTITY) or "{}").address
-    except (HostError, ValueError, TypeError, KeyError):
+    except (HostError, ValueError):
         return ""
 
 
-def recorded_role(text: str | None) -> Role | Literal[""]:
-    """Return the role in which a node is in its cluster, by the text of its identity.json.
+@dataclass(frozen=True)
+class _RecordedRole:
+    """The role in identity.json, which is read even if the rest is damaged or of a newer format."""
 
-    "" stands for none, for a text that cannot be read, and for a role that there is not.
+    role: Role
+
+
+def recorded_role(text: str | None) -> Role | Literal[""]:
+    """Return the role that a node has in its cluster, given the text of its identity.json.
+
+    Returns "" if the role is missing or unknown, or the text is damaged, which `diff` reports.
     """
-    try:
-        recorded = json_text.parse(text or "{}").get("role", "")
-    except (ValueError, AttributeError):
-        return ""  # `diff` tells the operator what is wrong with it
-    roles: tuple[Role, ...] = get_args(Role)
-    for role in roles:
-        if role == recorded:
-            return role
-    return ""
+    recorded = records.parse(_RecordedRole, text)
+    return recorded.role if recorded else ""
 
 
 STEP = Step("identity", requires=(), observe=observe, diff=diff)

@@ -1,9 +1,10 @@
-"""The step `guard`: containers cannot reach the metadata service.
+"""The step `guard`: blocks containers from reaching the provider's metadata service.
 
 Any program that reaches the service can read this node's user-data, with the cluster's keys.
 Routing rules keep containers away. `nodeagent-guard.service` sets them at every boot, before any
-Engine starts; this step sees to the unit, and restarts it if a rule is gone. The agent is woken as
-soon as one goes. docs/decisions/0006 says why it is no firewall, and what is not covered.
+Engine starts. This step enables and starts that unit, and restarts it if a rule is gone; the agent
+is woken as soon as one is removed. docs/decisions/0006 says why this is not done with a firewall,
+and what is not covered.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
 
-# What the unit sets: the machine's own packets go their way, and those that it would forward for
-# containers are refused. Nothing that flushes or reloads a firewall touches routing rules.
-# It also sets those for IPv6, which few machines have and nobody watches.
+# The rules that the unit sets: the machine's own packets are routed as usual, and those that it
+# would forward for containers are rejected. Flushing or reloading a firewall does not touch routing
+# rules. The unit also sets rules for IPv6, which few machines have; those are not watched.
 ROUTING_RULES = tuple(
     rule
     for address in paths.METADATA_ADDRESSES
@@ -32,7 +33,7 @@ ROUTING_RULES = tuple(
 
 
 @dataclass(frozen=True)
-class GuardState:
+class MetadataBlockState:
     """What `observe` has read of the machine."""
 
     unit: Unit  # nodeagent-guard.service
@@ -40,15 +41,15 @@ class GuardState:
     journal: tuple[str, ...] = ()  # the last lines of the unit, if it has failed
 
 
-def observe(spec: NodeSpec, host: Host) -> GuardState | None:
-    """Return None where the spec switches security off: nothing is looked at then."""
+def observe(spec: NodeSpec, host: Host) -> MetadataBlockState | None:
+    """Return None, and observe nothing, if the spec turns security off."""
     if spec.security == "off":
         return None
     unit, journal = service_prerequisites.look(paths.METADATA_BLOCK_UNIT, host)
-    return GuardState(unit, host.network.rules(), journal)
+    return MetadataBlockState(unit, host.network.rules(), journal)
 
 
-def diff(spec: NodeSpec, state: GuardState | None) -> Plan:
+def diff(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
     if spec.security == "off" or state is None:
         return done("security is off: containers can reach the metadata service")
     start = service_prerequisites.runs(paths.METADATA_BLOCK_UNIT, state.unit, state.journal)
@@ -60,8 +61,8 @@ def diff(spec: NodeSpec, state: GuardState | None) -> Plan:
     return done("containers cannot reach the metadata service")
 
 
-def as_found(spec: NodeSpec, state: GuardState | None) -> Plan:
-    """Let the containers of an adopted node reach what they did before: it has no keys there."""
+def as_found(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
+    """Let an adopted node's containers reach the metadata service: its user-data has no keys."""
     if state is None:
         return diff(spec, state)
     if state.unit.is_active or state.unit.enabled == "enabled":

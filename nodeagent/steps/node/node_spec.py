@@ -29,7 +29,8 @@ def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpe
     """Return the spec with this machine's own values.
 
     Raises HostError when the provider's metadata is needed and cannot be had, and SpecError when it
-    lacks a value. Who must change nothing may not ask the provider, because its answer is cached.
+    lacks a value. A caller that must change nothing passes `may_ask_provider=False`, because the
+    provider's answer is cached in a file.
     """
     if not may_ask_provider:
         spec = metadata.from_cache(spec, host.files.read(paths.METADATA))

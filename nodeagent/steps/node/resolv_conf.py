@@ -1,21 +1,21 @@
-"""Which DNS servers this machine's programs ask, as /etc/resolv.conf and /etc/nsswitch.conf say it.
+"""Finds out from /etc/resolv.conf and /etc/nsswitch.conf which DNS servers this machine uses.
 
-The functions take the files' texts and touch nothing. The step `dns` reads the files through
-`Host`, `diagnose` through its probes, and both ask here what they mean.
+The functions take the files' texts and have no side effects. The step `dns` reads the files through
+`Host`, and `diagnose` through its probes; both have them interpreted here.
 """
 
 from __future__ import annotations
 
 import re
 
-# glibc, and programs that do as it does, ask no more servers than these (resolv.conf(5), MAXNS).
+# glibc, and resolvers that imitate it, use at most this many servers (resolv.conf(5), MAXNS).
 MAX_SERVERS = 3
-# Whoever asks one of these addresses asks systemd-resolved (systemd-resolved.service(8)).
+# The addresses of systemd-resolved's stub listener (systemd-resolved.service(8)).
 STUB_SERVERS = ("127.0.0.53", "127.0.0.54")
-# As glibc reads it: the word begins the line, and the address ends at a space or a comment.
+# As glibc reads it: the keyword begins the line, and the address ends at a space or a comment.
 NAMESERVER = re.compile(r"^nameserver[ \t]+([^\s;#]+)", re.MULTILINE)
 
-DnsServers = tuple[str, ...]  # their addresses, in the order in which they are asked
+DnsServers = tuple[str, ...]  # their addresses, in the order in which they are queried
 
 
 def servers_in(resolv_conf: str | None) -> DnsServers:
@@ -28,11 +28,11 @@ def servers_in(resolv_conf: str | None) -> DnsServers:
 
 
 def asks_resolved(*, has_stub: bool, resolv_conf: str | None, nsswitch: str | None) -> bool:
-    """Whether the machine's programs ask systemd-resolved for names.
+    """Whether the machine's programs resolve names through systemd-resolved.
 
-    They do so by the address of its stub in resolv.conf, or by the module `resolve` in
+    They do so through the address of its stub in resolv.conf, or through the module `resolve` in
     nsswitch.conf (nss-resolve(8)). `has_stub` says whether systemd-resolved has written its
-    stub-resolv.conf: without that file it has not run since boot, and nobody can ask it.
+    stub-resolv.conf: without that file it has not run since boot, and cannot be queried.
     """
     if not has_stub:
         return False

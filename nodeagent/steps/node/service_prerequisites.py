@@ -1,8 +1,9 @@
-"""What several steps ask of a unit or an image before their service can run.
+"""Plans that several steps share to get a unit running, or an image into the System Engine.
 
-A step looks with `look`, and begins its diff with `runs`: that returns the plan for the first thing
-that is missing, or None when the unit runs and the step's own work can begin. The plans here block
-where only an operator can help: a masked unit, a missing one, one that fails.
+A step calls `observe_unit` in its `observe`, and begins its `diff` with `ensure_running`. That
+returns the plan for the first thing that is missing, or None when the unit runs and the step's own
+work can begin. The plans block where only an operator can help: for a unit that is masked, missing
+or failing.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from nodeagent.spec import spec
 
 
 def look(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
-    """Return the unit and, where it has failed, the last lines that it wrote."""
+    """Return the unit and, if it has failed, the last lines of its journal."""
     unit = host.systemd.unit(name)
     if unit.has_failed:
         return unit, host.systemd.last_lines(name, 5)
@@ -33,16 +34,16 @@ def look(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
 
 
 def runs(name: str, unit: Unit, journal: tuple[str, ...], *, at_boot: bool = True) -> Plan | None:
-    """Return the plan that comes next until the unit runs; None when it does.
+    """Return the next plan towards a running unit; None if it runs.
 
-    `journal` are the lines that `look` has returned. `at_boot` has it start at each boot, too.
+    `journal` has the lines that `observe_unit` returned. With `at_boot` the unit is also enabled.
     """
-    missing = is_missing(name, unit)
+    missing = block_if_unavailable(name, unit)
     if missing:
         return missing
     if at_boot and unit.enabled == "disabled":  # first, so that any reboot from now on starts it
         return change(EnableUnit(name))
-    failure = fails(name, unit, journal)
+    failure = block_if_failed(name, unit, journal)
     if failure:
         return failure
     if unit.active == "inactive":
@@ -52,7 +53,7 @@ def runs(name: str, unit: Unit, journal: tuple[str, ...], *, at_boot: bool = Tru
     return None
 
 
-def is_missing(name: str, unit: Unit) -> Plan | None:
+def block_if_unavailable(name: str, unit: Unit) -> Plan | None:
     """Return a block if systemd has no such unit, or must not start it; None if it can."""
     if unit.load == "masked":
         return block(f"{name} is masked", fix=unmask(name, unit.enabled))
@@ -62,15 +63,15 @@ def is_missing(name: str, unit: Unit) -> Plan | None:
 
 
 def unmask(name: str, file_state: str) -> str:
-    """Return the command that ends a unit's mask, by its UnitFileState.
+    """Return the command that unmasks a unit, given its UnitFileState.
 
-    A mask that lasts until the next boot is another one, which `unmask` alone leaves in place.
+    A runtime mask, which lasts until the next boot, is not removed by a plain `systemctl unmask`.
     """
     option = "--runtime " if file_state == "masked-runtime" else ""
     return f"systemctl unmask {option}{name}"
 
 
-def fails(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | None:
+def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | None:
     """Return a block with the last line of a unit that has failed; None if it has not."""
     if not unit.has_failed:
         return None
@@ -78,28 +79,28 @@ def fails(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | None:
     return block(f"{name} fails{last_line}", fix=f"journalctl -u {name}")
 
 
-def bring_image(
-    source: spec.Consul | spec.Swarm, *, is_here: bool, servers: tuple[str, ...] = ()
+def load_or_fetch_image(
+    source: spec.Consul | spec.Swarm, *, has_archive: bool, servers: tuple[str, ...] = ()
 ) -> Change:
-    """Return the next change towards an image that the System Engine has not.
+    """Return the next change towards an image that the System Engine lacks.
 
-    Its archive is loaded if it `is_here`, below paths.IMAGES; else `bring_archive` says what is
-    next.
+    With `has_archive`, its archive below paths.IMAGES is loaded; otherwise `fetch_archive_or_pull`
+    decides.
     """
-    if source.sha256 and is_here:
+    if source.sha256 and has_archive:
         archive = paths.IMAGES / source.sha256
         load = LoadImage(archive, source.image)
         return load if source.archive else UseArchiveOrPull(load, archive, PullImage(source.image))
-    return bring_archive(source, servers, PullImage(source.image))
+    return fetch_archive_or_pull(source, servers, PullImage(source.image))
 
 
-def bring_archive(
+def fetch_archive_or_pull(
     source: spec.Consul | spec.Swarm, servers: tuple[str, ...], pull: Change
 ) -> Change:
-    """Return what gets an image's archive, whose digest the spec gives, from where there is one.
+    """Return the change that fetches an image's archive, whose digest the spec gives.
 
-    That is the spec's location for it, or one of these servers. Without any of them, or without a
-    digest, the image is pulled from its registry.
+    It comes from the spec's location for it, or from one of these servers. Without either, or
+    without a digest, `pull` gets the image from its registry.
     """
     if not source.sha256 or not (source.archive or servers):
         return pull

@@ -128,8 +128,10 @@ def shown(machine: Machine) -> tuple[str, str, str]:
 
 def engine_tokens(world: World) -> dict[str, str]:
     """The digest of each Engine's token, by node."""
-    words = [token.description.split() for token in world.tokens.values()]
-    digests = [(word[2], word[3]) for word in words if word[:2] == ["nodeagent", "engine"]]
+    descriptions = [token.description.split() for token in world.tokens.values()]
+    digests = [
+        (fields[2], fields[3]) for fields in descriptions if fields[:2] == ["nodeagent", "engine"]
+    ]
     assert len(digests) == len(dict(digests)), "one for each"
     return dict(digests)
 
@@ -195,7 +197,7 @@ def test_native_signs_nothing() -> None:
     assert plan(machine) == ["done native Swarm: nothing to sign"]
 
 
-# -- what it opens (as `crypto/x509` and OpenSSL look at it, too)
+# -- what it opens (as `crypto/x509` and OpenSSL verify it, too)
 
 
 def accepted(pem: str, authorities: str, *, as_client: bool, address: str = "10.10.0.21") -> bool:
@@ -309,7 +311,7 @@ def of_a_dead_member(world: World) -> None:
 
 
 def at_the_address_of_another(world: World) -> None:
-    """Its gossip tells the address of a server for its own."""
+    """Its gossip claims the address of a server as its own."""
     ask(address="10.10.0.11")(world)
     world.machines["worker22"].address = "10.10.0.11"
 
@@ -423,7 +425,7 @@ REFUSED = [
     pytest.param(
         at_the_address_of_another,
         refuse("10.10.0.11 is the address of server11, too"),
-        id="it-tells-everybody-the-address-of-a-server",
+        id="it-claims-the-address-of-a-server",
     ),
     pytest.param(
         in_the_name_of_a_server,
@@ -528,7 +530,7 @@ def test_names_are_the_servers_choice_and_not_the_requests() -> None:
 
 
 def test_several_servers_answer_once_and_alike() -> None:
-    """Each has looked before any of them acts."""
+    """Each has observed before any of them acts."""
     world = cluster()
     ask()(world)
     plans = [
@@ -670,7 +672,7 @@ def answered_for_another_key(world: World) -> None:
             id="its-clock-is-behind",
         ),
         pytest.param(wiped, [ASK], id="consul-was-wiped"),
-        pytest.param(entry("junk"), [ASK], id="junk-is-in-its-place"),
+        pytest.param(entry("junk"), [ASK], id="junk-is-at-its-key"),
         pytest.param(entry("[" * 100_000), [ASK], id="junk-that-ends-pythons-parser"),
         pytest.param(alter(id="0123456789abcdef"), [ASK], id="it-has-another-token-now"),
         pytest.param(alter(certificate=""), [WAIT], id="it-has-asked"),
@@ -730,7 +732,7 @@ def test_a_workers_first_boot_in_order() -> None:
 def test_killed_after_any_change(name_of_killed: str, loses_power: bool) -> None:
     """From two machines that are on for the first time to two whose Engines have their ports."""
 
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = World()
         add(world, "server", 11)
         add(world, "worker", 21)
@@ -755,7 +757,7 @@ def test_killed_after_any_change(name_of_killed: str, loses_power: bool) -> None
             name: request_id(Secret(shown(machine)[2])) for name, machine in world.machines.items()
         }
 
-    assert killed_at_each_change(story) > 20
+    assert killed_at_each_change(scenario) > 20
 
 
 def test_a_renewal_restarts_each_engine_once() -> None:
@@ -783,7 +785,7 @@ def three() -> World:
     return world
 
 
-def rotation(world: World, look: Callable[[], None] = lambda: None) -> Rotation:
+def rotation(world: World, check: Callable[[], None] = lambda: None) -> Rotation:
     machine = server(world)
     waits = iter(range(60))
     lines: list[str] = []
@@ -792,7 +794,7 @@ def rotation(world: World, look: Callable[[], None] = lambda: None) -> Rotation:
         assert next(waits, None) is not None, lines
         for machine in world.machines.values():
             cycle(machine)
-            look()
+            check()
 
     machine.clock.on_wait = on_wait
     return Rotation(machine.spec, machine.host, lines.append)
@@ -858,7 +860,7 @@ def test_a_node_that_is_forgotten_has_no_token_for_its_engine() -> None:
 
 
 def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
-    """A server had looked before, and acts afterwards."""
+    """A server had observed before, and acts afterwards."""
     world = cluster()
     ask()(world)
     late = engine_credentials.diff(SPEC, engine_credentials.observe(SPEC, server(world).host))
@@ -872,12 +874,12 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
 
 
 def test_a_worker_named_node_is_nobody_elses_engine() -> None:
-    """The words of one description are not taken for those of another."""
+    """The description of one kind of token is not mistaken for that of another."""
     token = acl.engine_token(SPEC, "node", "0123456789abcdef")
     assert acl.holder(token) == ""
     assert acl.engine_holder(token) == "node"
     entry_ = {"x": replace(token, accessor="x")}
-    assert list(acl.stale(SPEC, server_secrets(), PKI, entry_)) == []
+    assert list(acl.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
 
 
 def test_requests_are_read_back_as_they_were_written() -> None:

@@ -257,10 +257,10 @@ def with_anothers_key(machine: Machine) -> None:
     machine.files.write(paths.ENGINE_CERTIFICATE, certificate + key, 0o600)
 
 
-def command(*words: str) -> Alteration:
+def command(*arguments: str) -> Alteration:
     def change(machine: Machine) -> None:
         unit = machine.systemd.units[paths.ENGINE_UNIT]
-        line = tuple(Word(word, "docker.service") for word in ("dockerd", *words))
+        line = tuple(Word(argument, "docker.service") for argument in ("dockerd", *arguments))
         machine.systemd.units[paths.ENGINE_UNIT] = replace(unit, command=line)
 
     return change
@@ -492,7 +492,7 @@ def waiting_for_a_restart(machine: Machine) -> None:
 def test_whether_the_port_shows_the_cas_of_the_secrets(change: Alteration, expected: bool) -> None:
     machine = settled()
     change(machine)
-    loaded, _ = secret_files.read(machine.spec, machine.host)
+    loaded, _ = secret_files.read_node_secrets(machine.spec, machine.host)
     assert engine_port.is_up_to_date(machine.spec, machine.host, loaded) is expected
 
 
@@ -534,7 +534,7 @@ def test_killed_after_any_change(start: str, rude: str) -> None:
     """An Engine started then starts, is never open without TLS, and has all of it in the end."""
     make_machine, change = BEFORE[start]
 
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         machine = make_machine()
         run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
         change(machine)
@@ -566,7 +566,7 @@ def test_killed_after_any_change(start: str, rude: str) -> None:
             assert Secret(shown.token) == engine_port.token(machine.host)
             assert shown.address == f"{machine.address}:2376"
 
-    assert killed_at_each_change(story) > 4
+    assert killed_at_each_change(scenario) > 4
 
 
 # -- away again

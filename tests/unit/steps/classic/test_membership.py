@@ -12,6 +12,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.changes import RunContainer, WriteFile
 from nodeagent.converge.cluster_changes import ReleaseLock
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import Secret
 from nodeagent.machine.model import ContainerState, EngineInfo, Entry, ManagerInfo, SwarmInfo, Unit
 from nodeagent.spec.spec import NodeSpec
@@ -51,23 +52,28 @@ def held(by: str, session: str = "session-1") -> Entry:
     return Entry(by, 9, session)
 
 
+def grace(marker_text: str | None, now_s: float = 100.0) -> GracePeriod:
+    return GracePeriod(paths.MANAGER_MISMATCH, marker_text, now_s)
+
+
 PRIMARY = MembershipState(
     address="10.10.0.11",
     engine=ENGINE,
     system_engine=ACTIVE,
-    engine_answers=True,
+    system_engine_answers=True,
     has_image=True,
     containers=running(SERVER),
     token=Secret(TOKEN),
-    tls="tls",
+    tls_digest="tls",
     registered=frozenset(NODES),
     leader=held(ME),
     manager=ManagerInfo("primary", ME, HEALTHY),
-    now_s=100.0,
+    mismatch_grace=grace(None),
 )
 REPLICA = replace(PRIMARY, leader=held(OTHER), manager=ManagerInfo("replica", OTHER, HEALTHY))
 MEMBER = replace(PRIMARY, containers=running(WORKER), manager=None)
 INTRODUCE = "do introduce this Engine to 10.10.0.12, 10.10.0.21"
+MARK_CHECKED = f"do write {paths.STOPPED_CONTAINERS_CHECKED}"
 RUN_JOIN = "do run container swarm-join (swarm:1.2.9) in the System Engine"
 RUN_MANAGER = "do run container swarm-manager (swarm:1.2.9) in the System Engine"
 
@@ -104,7 +110,7 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
         ),
         pytest.param(
             SERVER, replace(PRIMARY, engine=replace(ENGINE, options={"cluster-store": ""})),
-            ["wait the Engine to keep its networks in Consul"], id="engine-without-its-store",
+            ["wait the Engine to keep its networks in Consul"], id="engine-without-cluster-store",
         ),
         pytest.param(
             SERVER, replace(PRIMARY, token=None), ["wait the Engine's token for Consul"],
@@ -120,7 +126,7 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             ["do start nodeagent-engine.service"], id="system-engine-stopped",
         ),
         pytest.param(
-            WORKER, replace(MEMBER, engine_answers=False, containers={}),
+            WORKER, replace(MEMBER, system_engine_answers=False, containers={}),
             ["wait the System Engine to answer on its socket"], id="system-engine-silent",
         ),
         pytest.param(
@@ -132,7 +138,7 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             id="image-from-an-archive",
         ),
         pytest.param(
-            FROM_ARCHIVE, replace(PRIMARY, has_image=False, archive_is_here=True),
+            FROM_ARCHIVE, replace(PRIMARY, has_image=False, has_archive=True),
             [f"do load image swarm:own from /var/lib/nodeagent/images/{SHA}"],
             id="archive-is-here",
         ),
@@ -147,7 +153,7 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             id="killed-between-the-two",
         ),
         pytest.param(
-            SERVER, replace(PRIMARY, tls="renewed"), [RUN_MANAGER],
+            SERVER, replace(PRIMARY, tls_digest="renewed"), [RUN_MANAGER],
             id="certificate-renewed-which-only-the-manager-has-read",
         ),
         pytest.param(
@@ -182,7 +188,7 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             SERVER, changed(PRIMARY, MANAGER, status="restarting", restarts=3),
             ["block container swarm-manager does not start: its log is empty",
              "fix docker -H unix:///run/nodeagent-engine/docker.sock logs swarm-manager"],
-            id="crash-loop-without-a-word",
+            id="crash-loop-with-an-empty-log",
         ),
         pytest.param(
             SERVER, changed(PRIMARY, MANAGER, status="running", restarts=7),
@@ -220,23 +226,25 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             [f"done replica of classic Swarm (primary {OTHER}), 2 of 3 Engines healthy"],
             id="another-nodes-engine-is-that-nodes-business",
         ),
-            pytest.param(
-            SERVER, replace(PRIMARY, run="2", run_looked_at=None, stranded=("web",)),
-            [f"do write {paths.ENGINE_RESTART_PENDING}", f"do write {paths.STOPPED_CONTAINERS_CHECKED}"],
+        pytest.param(
+            SERVER,
+            replace(PRIMARY, invocation="2", checked_invocation=None, stopped_containers=("web",)),
+            [f"do write {paths.ENGINE_RESTART_PENDING}", MARK_CHECKED],
             id="containers-that-did-not-start-with-the-engine",
         ),
         pytest.param(
-            SERVER, replace(PRIMARY, run="3", run_looked_at="2", stranded=("web",)),
-            [INTRODUCE, f"do write {paths.STOPPED_CONTAINERS_CHECKED}"], id="one-restart-for-that-in-each-boot",
+            SERVER,
+            replace(PRIMARY, invocation="3", checked_invocation="2", stopped_containers=("web",)),
+            [INTRODUCE, MARK_CHECKED], id="one-restart-for-that-in-each-boot",
         ),
         pytest.param(
-            WORKER, replace(MEMBER, run="2", run_looked_at=None),
-            [INTRODUCE, f"do write {paths.STOPPED_CONTAINERS_CHECKED}"],
+            WORKER, replace(MEMBER, invocation="2", checked_invocation=None),
+            [INTRODUCE, MARK_CHECKED],
             id="all-containers-started-with-the-engine",
         ),
         pytest.param(
-            SERVER, replace(PRIMARY, run="2", registered=frozenset({MY_ENGINE})),
-            [f"do write {paths.STOPPED_CONTAINERS_CHECKED}"], id="no-other-engine-is-there-yet",
+            SERVER, replace(PRIMARY, invocation="2", registered=frozenset({MY_ENGINE})),
+            [MARK_CHECKED], id="no-other-engine-is-there-yet",
         ),
     ],
 )  # fmt: skip
@@ -244,12 +252,12 @@ def test_plan(spec: NodeSpec, state: MembershipState, plan: list[str]) -> None:
     assert plan_lines(membership.diff(spec, state)) == plan
 
 
-# Each contradiction: what is seen, what it is called, how long it has to last, and the cure.
+# Each mismatch: the observed state, its description, its grace period, and the remedy.
 RELEASE = f"do release {LEADER}"
 RESTART = "do restart container swarm-manager in the System Engine: "
 NO_PRIMARY = "it knows of no primary, which is"
 NO_ROLE = "it takes itself for the primary, which is"
-DOUBTS = {
+MISMATCHES = {
     "its-own-old-lock-is-in-its-way": (
         replace(PRIMARY, manager=ManagerInfo("replica", ME, HEALTHY)),
         "session-1 is of this manager's earlier life", 2.0, RELEASE,
@@ -279,7 +287,7 @@ DOUBTS = {
         f"{NO_PRIMARY} nobody", 2.0, f"{RESTART}{NO_PRIMARY} nobody",
     ),
     "it-listens-and-gives-no-answer": (
-        replace(PRIMARY, manager=None, is_unclear=True),
+        replace(PRIMARY, manager=None, is_manager_unresponsive=True),
         "it listens and gives no answer", 30.0, f"{RESTART}it listens and gives no answer",
     ),
     "it-sees-no-engines": (
@@ -287,53 +295,53 @@ DOUBTS = {
         "it sees none of 3 Engines", 30.0, f"{RESTART}it sees none of 3 Engines",
     ),
 }  # fmt: skip
-REMEMBER = [f"do write {paths.MANAGER_MISMATCH}"]
-FORGET = f"do remove {paths.MANAGER_MISMATCH}"
+START_GRACE = [f"do write {paths.MANAGER_MISMATCH}"]
+CLEAR_GRACE = f"do remove {paths.MANAGER_MISMATCH}"
 
 
-@pytest.mark.parametrize("name", DOUBTS)
-def test_a_contradiction_counts_once_it_has_lasted(name: str) -> None:
-    state, description, lasts_s, cure = DOUBTS[name]
+@pytest.mark.parametrize("name", MISMATCHES)
+def test_a_mismatch_counts_once_it_has_lasted(name: str) -> None:
+    state, description, grace_s, remedy = MISMATCHES[name]
     began = 100.0
     plan = membership.diff(SERVER, state)
-    assert plan_lines(plan) == REMEMBER
+    assert plan_lines(plan) == START_GRACE
     [made] = plan.changes
     assert isinstance(made, WriteFile)
-    doubt = made.text
-    assert doubt == f"{began:.3f} {description}"
+    marker_text = made.text
+    assert marker_text == f"{began:.3f} {description}"
 
     def after(elapsed_s: float) -> list[str]:
-        later = replace(state, doubt=doubt, now_s=began + elapsed_s)
+        later = replace(state, mismatch_grace=grace(marker_text, began + elapsed_s))
         return plan_lines(membership.diff(SERVER, later))
 
     wait = [f"wait the Swarm manager to agree with Consul: {description}"]
     assert after(0.0) == wait
-    assert after(lasts_s - 0.01) == wait
-    assert after(lasts_s) == [FORGET, cure]
+    assert after(grace_s - 0.01) == wait
+    assert after(grace_s) == [CLEAR_GRACE, remedy]
 
 
-@pytest.mark.parametrize(("earlier", "later"), list(itertools.permutations(DOUBTS, 2)))
-def test_another_contradiction_begins_anew(earlier: str, later: str) -> None:
-    old, (state, description, lasts_s, cure) = DOUBTS[earlier][1], DOUBTS[later]
-    plan = plan_lines(membership.diff(SERVER, replace(state, doubt=f"0.000 {old}", now_s=100.0)))
-    assert plan == ([FORGET, cure] if old == description else REMEMBER)
-    assert lasts_s < 100.0
+@pytest.mark.parametrize(("earlier", "later"), list(itertools.permutations(MISMATCHES, 2)))
+def test_another_mismatch_begins_anew(earlier: str, later: str) -> None:
+    old, (state, description, grace_s, remedy) = MISMATCHES[earlier][1], MISMATCHES[later]
+    plan = plan_lines(membership.diff(SERVER, replace(state, mismatch_grace=grace(f"0.000 {old}"))))
+    assert plan == ([CLEAR_GRACE, remedy] if old == description else START_GRACE)
+    assert grace_s < 100.0
 
 
 @pytest.mark.parametrize(
     "state",
     [
-        pytest.param(PRIMARY, id="all-is-well"),
+        pytest.param(PRIMARY, id="all-is-healthy"),
         pytest.param(replace(REPLICA, manager=None), id="the-manager-is-silent"),
         pytest.param(changed(PRIMARY, MANAGER, status="exited"), id="the-manager-has-ended"),
         pytest.param(replace(PRIMARY, containers={}), id="the-manager-is-gone"),
     ],
 )
-def test_a_doubt_that_ends_is_forgotten(state: MembershipState) -> None:
-    """Or the same contradiction, on another day, would seem to have lasted since then."""
-    for _, description, _, _ in DOUBTS.values():
-        doubted = replace(state, doubt=f"1.000 {description}")
-        assert plan_lines(membership.diff(SERVER, doubted)) == [FORGET]
+def test_a_mismatch_that_ends_is_forgotten(state: MembershipState) -> None:
+    """Or the same mismatch, on another day, would seem to have lasted since then."""
+    for _, description, _, _ in MISMATCHES.values():
+        with_marker = replace(state, mismatch_grace=grace(f"1.000 {description}"))
+        assert plan_lines(membership.diff(SERVER, with_marker)) == [CLEAR_GRACE]
 
 
 def test_a_manager_that_does_not_answer_and_leads_nobody_is_waited_for() -> None:
@@ -342,19 +350,25 @@ def test_a_manager_that_does_not_answer_and_leads_nobody_is_waited_for() -> None
 
 
 def test_a_lock_of_another_life_and_a_manager_that_crashes_is_left_to_its_time() -> None:
-    state = changed(replace(DOUBTS["its-own-old-lock-is-in-its-way"][0]), MANAGER, status="exited")
+    state = changed(
+        replace(MISMATCHES["its-own-old-lock-is-in-its-way"][0]), MANAGER, status="exited"
+    )
     assert plan_lines(membership.diff(SERVER, state)) == [
         "do start container swarm-manager in the System Engine"
     ]
 
 
 def test_the_lock_that_is_released_is_the_one_that_was_seen() -> None:
-    state, description, _, _ = DOUBTS["its-own-old-lock-is-in-its-way"]
-    [_, release] = membership.diff(SERVER, replace(state, doubt=f"0.000 {description}")).changes
+    state, description, _, _ = MISMATCHES["its-own-old-lock-is-in-its-way"]
+    [_, release] = membership.diff(
+        SERVER, replace(state, mismatch_grace=grace(f"0.000 {description}"))
+    ).changes
     assert isinstance(release, ReleaseLock)
     assert release.session == "session-1"
-    renewed = replace(state, leader=held(ME, "session-2"), doubt=f"0.000 {description}")
-    assert plan_lines(membership.diff(SERVER, renewed)) == REMEMBER, "that one is younger"
+    renewed = replace(
+        state, leader=held(ME, "session-2"), mismatch_grace=grace(f"0.000 {description}")
+    )
+    assert plan_lines(membership.diff(SERVER, renewed)) == START_GRACE, "that one is younger"
 
 
 def definitions(
@@ -408,7 +422,7 @@ def test_a_worker_runs_no_manager() -> None:
         pytest.param(lambda: definitions(WORKER), True, id="role"),
     ],
 )
-def test_a_definition_tells_what_needs_another_container(
+def test_a_definition_shows_what_needs_another_container(
     make: Callable[[], str], is_other: bool
 ) -> None:
     assert (make() != definitions(SERVER)) == is_other

@@ -352,7 +352,7 @@ def test_services_can_have_any_name_but_the_clusters_own() -> None:
 
 
 def test_several_servers_admit_a_node_once() -> None:
-    """Each has looked before any of them acts."""
+    """Each has observed before any of them acts."""
     world = cluster()
     a_living_member(world)
     one, other = (acl.diff(SPEC, acl.observe(SPEC, server(world).host)) for _ in range(2))
@@ -381,14 +381,14 @@ def test_a_request_is_left_to_consuls_leader_but_not_for_long(
     left = cycle(follower)
     assert (left.is_ready, left.is_pending) == (True, True)
     assert "do admit worker22" not in plan(follower)
-    follower.host.clock.wait(token_requests.LEADER_FIRST_S)
+    follower.host.clock.wait(token_requests.LEADER_GRACE_S)
     assert "do admit worker22" in plan(follower)
     ask(world, "server11")
     assert "do admit worker22" not in plan(follower), "the leader has more to do now"
-    follower.host.clock.wait(token_requests.EACH_MORE_S)
+    follower.host.clock.wait(token_requests.LEADER_GRACE_PER_REQUEST_S)
     assert "do admit worker22" in plan(follower), "a later one does not begin the wait anew"
-    monkeypatch.setattr(token_requests, "EACH_MORE_S", 3600.0)
-    follower.host.clock.wait(token_requests.LONGEST_LEADER_FIRST_S)
+    monkeypatch.setattr(token_requests, "LEADER_GRACE_PER_REQUEST_S", 3600.0)
+    follower.host.clock.wait(token_requests.MAX_LEADER_GRACE_S)
     assert "do admit worker22" in plan(follower), "however many there are"
 
 
@@ -422,7 +422,7 @@ def test_older_secrets_in_consul_are_none_of_ours(serial: int) -> None:
     machine = server(world)
     machine.files.write(paths.SECRETS, secrets.dump(newer(2)).reveal(), 0o600)
     put(world, KEYS.state, secrets.dump(newer(serial)).reveal())
-    assert acl.observe(SPEC, machine.host).newer is None
+    assert acl.observe(SPEC, machine.host).newer_secrets is None
 
 
 @pytest.mark.parametrize(
@@ -444,7 +444,7 @@ def test_secrets_in_consul_that_cannot_be_read_block_and_are_not_shown(text: str
 
 
 PUBLISH = "do publish the workers' part of secrets no. 3"
-TELL = "do tell the cluster that this node uses its secrets no. 3"
+REPORT = "do report that this node uses the cluster's secrets no. 3"
 
 
 def with_newer(world: World) -> Machine:
@@ -457,10 +457,10 @@ def with_newer(world: World) -> Machine:
 def test_an_owners_token_stays_whatever_it_is_called() -> None:
     owners = Token(str(uuid.uuid4()), (), "nodeagent metrics reader")
     tokens = {owners.accessor: owners}
-    assert list(acl.stale(SPEC, server_secrets(), PKI, tokens)) == []
+    assert list(acl.stale_tokens(SPEC, server_secrets(), PKI, tokens)) == []
 
 
-def test_what_is_new_is_used_before_it_is_published_and_told() -> None:
+def test_what_is_new_is_used_before_it_is_published_and_reported() -> None:
     world = cluster()
     machine = with_newer(world)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
@@ -474,10 +474,10 @@ def test_what_is_new_is_used_before_it_is_published_and_told() -> None:
     machine.files.write(paths.CONSUL_TOKENS, text, 0o600)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
     machine.files.remove(paths.CONSUL_RELOAD_PENDING)
-    assert plan(machine) == [PUBLISH, TELL]
+    assert plan(machine) == [PUBLISH, REPORT]
     first, second = acl.diff(SPEC, acl.observe(SPEC, machine.host)).changes
     first.apply(machine.host)
-    assert plan(machine) == [TELL], "killed between the two"
+    assert plan(machine) == [REPORT], "killed between the two"
     second.apply(machine.host)
     assert plan(machine)[0].startswith("done ")
     published = secrets.parse(world.kv[KEYS.for_workers].value, "", "worker", PKI)
@@ -515,7 +515,7 @@ FIRST, FOLLOWING = KEYS.first_request("worker21"), KEYS.next_request("worker21")
     ("own", "entries", "expected"),
     [
         pytest.param(NEW, {}, [ASK], id="first-boot"),
-        pytest.param(NEW, {FIRST: "junk"}, [ASK], id="junk-is-in-its-place"),
+        pytest.param(NEW, {FIRST: "junk"}, [ASK], id="junk-is-at-its-key"),
         pytest.param(NEW, {FIRST: request()}, [WAIT], id="it-has-asked"),
         pytest.param(
             NEW, {FIRST: request(Secret("another"))}, [ASK], id="another-machine-asks-in-its-name"
@@ -537,7 +537,7 @@ FIRST, FOLLOWING = KEYS.first_request("worker21"), KEYS.next_request("worker21")
             id="refused",
         ),
         pytest.param(
-            NEW, {FOLLOWING: request(answer=ADMITTED)}, [ASK], id="an-answer-in-another-place"
+            NEW, {FOLLOWING: request(answer=ADMITTED)}, [ASK], id="an-answer-at-another-key"
         ),
         pytest.param(
             ADMITTED_NODE, {}, ["done this node has its own token in Consul"], id="all-is-right"
@@ -559,17 +559,19 @@ def test_a_worker(own: NodeTokens, entries: dict[str, str], expected: list[str])
 
 
 def test_a_worker_waits_until_its_token_is_in_use() -> None:
-    assert worker(ADMITTED_NODE, is_applied=False) == ["wait Consul to use this node's new keys"]
+    assert worker(ADMITTED_NODE, are_secrets_in_use=False) == [
+        "wait Consul to use this node's new keys"
+    ]
 
 
-def test_a_worker_tells_which_secrets_it_uses() -> None:
+def test_a_worker_reports_which_secrets_it_uses() -> None:
     machine = cluster().machines["worker21"]
     state = acl.observe(machine.spec, machine.host)
     assert state.loaded is not None
     kept = replace(worker_secrets(), serial=3)
     state = replace(state, loaded=replace(state.loaded, secrets=kept))
-    assert plan_lines(acl.diff(machine.spec, state)) == [TELL]
-    for value, expected in (("2", [TELL]), ("3", ["done this node has its own token in Consul"])):
+    assert plan_lines(acl.diff(machine.spec, state)) == [REPORT]
+    for value, expected in (("2", [REPORT]), ("3", ["done this node has its own token in Consul"])):
         entries = {KEYS.applied("worker21"): Entry(value, 5)}
         assert plan_lines(acl.diff(machine.spec, replace(state, entries=entries))) == expected
 

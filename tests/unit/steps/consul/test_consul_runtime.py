@@ -185,7 +185,7 @@ def test_where_it_cannot_be_prepared_all_stays_as_it_is(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("runtime", ["unit", "container"])
-def test_another_image_beside_the_digest_of_the_old_ones_file(runtime: str) -> None:
+def test_another_image_with_the_digest_of_the_old_ones_file(runtime: str) -> None:
     """User-data that a server made names the file, and its owner edits the image alone."""
     world = cluster() if runtime == "unit" else classic_cluster()
     converge(world)

@@ -21,7 +21,7 @@ REFUSED = [
     "panic, so this node goes on with 1.8.7",
     "fix upgrade every node to 1.10.12 first, then by at most 2 versions at a time",
 ]
-WAITS = ["wait server12 to run Consul 1.10.12: older servers would panic beside 1.20"]
+WAITS = ["wait server12 to run Consul 1.10.12: older servers would panic in a cluster with 1.20"]
 TAKEN = ["do pull image hashicorp/consul:1.20.0"]
 
 
@@ -33,11 +33,13 @@ def servers(*versions: str) -> tuple[Member, ...]:
 
 
 def running(version: str, *other_versions: str, **changes: object) -> ConsulState:
-    """This server with a Consul of this version, beside others."""
+    """This server with a Consul of this version, among others."""
     image = f"hashicorp/consul:{version}"
     spec = make_spec(consul=f"{{image: '{image}'}}")
     agent = ConsulSelf(NAME, "dc1", server=True, address=ADDRESS, version=version)
-    definition = consul_config.container(spec, consul_config.render(spec, ADDRESS, NAME)).definition
+    definition = consul_config.container_definition(
+        spec, consul_config.render(spec, ADDRESS, NAME)
+    ).definition
     state = replace(
         RIGHT,
         agent=agent,
@@ -48,11 +50,11 @@ def running(version: str, *other_versions: str, **changes: object) -> ConsulStat
     return replace(state, **changes)  # type: ignore[arg-type] # of any field
 
 
-def asking_for(image: str, role: str = "server") -> NodeSpec:
+def requesting(image: str, role: str = "server") -> NodeSpec:
     return make_spec(role, consul=f"{{image: '{image}'}}")
 
 
-NEW = asking_for("hashicorp/consul:1.20.0")
+NEW = requesting("hashicorp/consul:1.20.0")
 
 
 @pytest.mark.parametrize(
@@ -66,13 +68,13 @@ NEW = asking_for("hashicorp/consul:1.20.0")
         pytest.param(NEW, running("1.10.12", "1.8.7"), WAITS, id="one-is-still-to-take-the-first"),
         pytest.param(NEW, running("1.10.12", "1.20.0"), TAKEN, id="a-large-step-that-has-begun"),
         pytest.param(
-            asking_for("hashicorp/consul:1.10.12"),
+            requesting("hashicorp/consul:1.10.12"),
             running("1.8.7", "1.8.7"),
             ["do pull image hashicorp/consul:1.10.12"],
             id="the-first-step",
         ),
         pytest.param(
-            asking_for("registry.example.com:5000/consul:prod"),
+            requesting("registry.example.com:5000/consul:prod"),
             running("1.8.7", "1.8.7"),
             ["do pull image registry.example.com:5000/consul:prod"],
             id="a-tag-that-says-nothing",
@@ -103,16 +105,16 @@ def test_a_server_takes_no_version_that_others_panic_of(
 def test_a_server_takes_two_versions_at_most(own: str, target: str, first: str | None) -> None:
     """https://developer.hashicorp.com/consul/docs/upgrade/instructions"""
     state = running(own, own)
-    plan = plan_lines(consul.diff(asking_for(f"hashicorp/consul:{target}"), state))
+    plan = plan_lines(consul.diff(requesting(f"hashicorp/consul:{target}"), state))
     if first is not None:
         assert plan[0].startswith(f"block the step from Consul {own} to {target} is too large")
         assert plan[1] == f"fix upgrade every node to {first} first"
-        plan = plan_lines(consul.diff(asking_for(f"hashicorp/consul:{first}"), state))
+        plan = plan_lines(consul.diff(requesting(f"hashicorp/consul:{first}"), state))
     assert plan == [f"do pull image hashicorp/consul:{first or target}"]
 
 
 def test_a_server_waits_until_the_others_have_taken_the_step_before() -> None:
-    plan = consul.diff(asking_for("hashicorp/consul:2.1"), running("2.0.4", "1.22.7", "1.21.5"))
+    plan = consul.diff(requesting("hashicorp/consul:2.1"), running("2.0.4", "1.22.7", "1.21.5"))
     (line,) = plan_lines(plan)
     assert line == "wait server13 to run Consul 2.0: 2.1 is more than 2 versions ahead"
 
@@ -120,14 +122,14 @@ def test_a_server_waits_until_the_others_have_taken_the_step_before() -> None:
 def test_a_server_that_runs_its_image_is_not_blocked_by_a_tag_of_the_owners_own() -> None:
     agent = ConsulSelf(NAME, "dc1", server=True, address=ADDRESS, version="1.20.0")
     state = running("7.0", agent=agent, members=servers("1.20.0", "1.20.0"), has_image=True)
-    assert not consul.diff(asking_for("hashicorp/consul:7.0"), state).blocked
+    assert not consul.diff(requesting("hashicorp/consul:7.0"), state).blocked
 
 
 def test_the_same_goes_for_a_program_under_systemd() -> None:
     archive = "https://releases.example.com/consul_1.20.0_linux_amd64.zip"
     spec = make_spec(consul=f"{{runtime: binary, archive: '{archive}', sha256: {'cd' * 32}}}")
     old = ConsulSelf(NAME, "dc1", server=True, address=ADDRESS, version="1.8.7")
-    state = replace(HAS, agent=old, members=servers("1.8.7", "1.8.7"), archive_is_here=False)
+    state = replace(HAS, agent=old, members=servers("1.8.7", "1.8.7"), has_spec_archive=False)
     assert plan_lines(consul.diff(spec, state)) == REFUSED
 
 
@@ -142,9 +144,9 @@ def test_the_same_goes_for_a_program_under_systemd() -> None:
     ],
 )
 def test_the_version_by_the_images_tag(image: str, version: tuple[int, int] | None) -> None:
-    assert consul_versions.requested(asking_for(image).consul) == version
+    assert consul_versions.requested_version(requesting(image).consul) == version
 
 
 def test_docs_name_the_step_between() -> None:
     page = (Path(__file__).parents[4] / "docs" / "operations.md").read_text("utf-8")
-    assert f"hashicorp/consul:{consul_versions.STEP_BETWEEN}" in page
+    assert f"hashicorp/consul:{consul_versions.INTERMEDIATE_VERSION}" in page

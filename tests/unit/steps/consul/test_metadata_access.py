@@ -11,7 +11,7 @@ from nodeagent import paths
 from nodeagent.converge.changes import DaemonReload
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import metadata_access
-from nodeagent.steps.consul.metadata_access import DROP_IN, MetadataState
+from nodeagent.steps.consul.metadata_access import DROP_IN, MetadataAccessState
 from nodeagent.steps.node.dns import RESOLV_CONF
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import Machine, World, make_spec
@@ -47,7 +47,7 @@ def test_the_unit_denies_it() -> None:
         pytest.param(joining("provider=digitalocean tag_name=x api_token=y"), "", False, id="do"),
         pytest.param(joining("provider=aws tag_key=a tag_value=b"), "", True, id="aws"),
         pytest.param(joining('provider="gce" tag_value=b'), "", True, id="google"),
-        pytest.param(joining("provider=scaleway aws=gce"), "", False, id="another-word"),
+        pytest.param(joining("provider=scaleway aws=gce"), "", False, id="another-provider"),
         pytest.param(joining("provider= "), "", False, id="nobody"),
         pytest.param(make_spec(), "nameserver 169.254.169.254\n", True, id="names"),
         pytest.param(make_spec(), "#nameserver 169.254.169.254\n", False, id="no-names"),
@@ -55,12 +55,12 @@ def test_the_unit_denies_it() -> None:
 )
 def test_who_needs_it_gets_it(spec: NodeSpec, resolv_conf: str, is_allowed: bool) -> None:
     state = metadata_access.observe(machine(spec, resolv_conf).host)
-    plan = metadata_access.settle(spec, state)
+    plan = metadata_access.update_drop_in(spec, state)
     assert (plan is not None and plan_lines(plan)) == (ALLOW if is_allowed else False)
 
 
 def test_who_needs_it_no_more_loses_it() -> None:
-    plan = metadata_access.settle(make_spec(), MetadataState(drop_in=DROP_IN))
+    plan = metadata_access.update_drop_in(make_spec(), MetadataAccessState(drop_in=DROP_IN))
     assert plan is not None
     assert plan_lines(plan) == [ALLOW[0], ALLOW[1].replace("write", "remove")]
 
@@ -73,7 +73,7 @@ def test_systemd_has_read_it_in_the_end_whenever_the_agent_is_killed(kill_after:
     read_by_systemd = None
     made_changes = 0
     is_killed = False
-    while plan := metadata_access.settle(spec, metadata_access.observe(node.host)):
+    while plan := metadata_access.update_drop_in(spec, metadata_access.observe(node.host)):
         for each in plan.changes:
             if made_changes == kill_after and not is_killed:
                 is_killed = True

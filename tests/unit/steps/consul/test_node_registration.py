@@ -13,7 +13,7 @@ from nodeagent import paths
 from nodeagent.machine.model import EngineInfo, ManagerInfo, Service, SwarmInfo
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import node_registration
-from nodeagent.steps.consul.node_registration import ServicesState, services_of
+from nodeagent.steps.consul.node_registration import ServicesState, desired_services
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec
 
@@ -24,7 +24,7 @@ ENGINE = EngineInfo(
 
 
 def registered(spec: NodeSpec, engine: EngineInfo = ENGINE) -> dict[str, Service]:
-    return {service.id: service for service in services_of(spec, "10.10.0.11", engine)}
+    return {service.id: service for service in desired_services(spec, "10.10.0.11", engine)}
 
 
 RIGHT = ServicesState("10.10.0.11", ENGINE, registered(SERVER))
@@ -35,7 +35,9 @@ REPLICA = ManagerInfo("replica", "10.10.0.12:4000", {})
 
 def classic(manager: ManagerInfo | None, spec: NodeSpec = SERVER) -> ServicesState:
     """A node of a classic Swarm, registered as it was when its manager said this."""
-    services = {service.id: service for service in services_of(spec, "10.10.0.11", OLD, manager)}
+    services = {
+        service.id: service for service in desired_services(spec, "10.10.0.11", OLD, manager)
+    }
     return ServicesState("10.10.0.11", OLD, services, is_classic=True, manager=manager)
 
 
@@ -74,7 +76,8 @@ DOCKER = "do register service docker-engine in Consul"
             SERVER, replace(RIGHT, address="10.10.0.99"), [MANAGER], id="address-changed"
         ),
         pytest.param(
-            SERVER, replace(RIGHT, access="1a2b3c4d"), [MANAGER, NODE, DOCKER], id="another-token"
+            SERVER, replace(RIGHT, token_digest="1a2b3c4d"), [MANAGER, NODE, DOCKER],
+            id="another-token",
         ),
         pytest.param(
             WORKER, RIGHT, [NODE, "do deregister service nodeagent:swarm-manager from Consul"],
@@ -124,7 +127,7 @@ def test_plan(spec: NodeSpec, state: ServicesState, plan: list[str]) -> None:
 
 def test_every_service_has_a_check_that_can_fail() -> None:
     for spec, manager in ((SERVER, None), (WORKER, None), (SERVER, PRIMARY)):
-        for service in services_of(spec, "10.10.0.11", ENGINE, manager):
+        for service in desired_services(spec, "10.10.0.11", ENGINE, manager):
             assert bool(service.tcp) != bool(service.ttl_s), service
 
 
@@ -143,14 +146,14 @@ def test_the_manager_is_checked_where_it_listens(
     assert (manager.port, manager.tcp, manager.tags) == (port, f"10.10.0.11:{port}", tags)
 
 
-def test_the_loop_vouches_for_what_has_no_port() -> None:
+def test_the_loop_updates_the_ttl_checks_of_what_has_no_port() -> None:
     by_ttl = {
-        service.name for service in services_of(SERVER, "10.10.0.11", ENGINE) if service.ttl_s
+        service.name for service in desired_services(SERVER, "10.10.0.11", ENGINE) if service.ttl_s
     }
     assert by_ttl == set(node_registration.VOUCHED)
 
 
-def test_what_the_catalogue_tells_of_a_token() -> None:
+def test_what_the_catalogue_reveals_of_a_token() -> None:
     """Another token is another text, and 32 of its bits lead to none."""
     machine = World().machine(make_spec("worker"), "10.10.0.21")
     digests = set()

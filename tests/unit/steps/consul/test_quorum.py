@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import run_cycle
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Member
 from nodeagent.spec.spec import NodeSpec
@@ -29,6 +31,14 @@ MIXED = make_spec(join="[10.10.0.12, servers.example.com]")
 CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
 
 
+def legacy_acls_at(now_s: float) -> GracePeriod:
+    return GracePeriod(paths.CONSUL_LEGACY_ACLS, "10.0 legacy", now_s)
+
+
+def alone_at(now_s: float) -> GracePeriod:
+    return GracePeriod(paths.CONSUL_ALONE, "10.0 alone", now_s)
+
+
 @pytest.mark.parametrize(
     ("spec", "state", "plan"),
     [
@@ -40,19 +50,19 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
         pytest.param(
             make_spec(),
-            replace(LED, is_known=None),
+            replace(LED, is_token_known=None),
             ["do write /run/nodeagent/consul-legacy-acls"],
             id="a-leader-that-has-only-just-come",
         ),
         pytest.param(
             make_spec(),
-            replace(LED, is_known=None, legacy_acls_since="10.0 legacy", now_s=69.0),
-            ["wait Consul to start its access rules"],
+            replace(LED, is_token_known=None, legacy_acls_grace=legacy_acls_at(69.0)),
+            ["wait Consul to start its ACL system"],
             id="legacy-acl-mode-for-a-while",
         ),
         pytest.param(
             make_spec(),
-            replace(LED, is_known=None, legacy_acls_since="10.0 legacy", now_s=70.0),
+            replace(LED, is_token_known=None, legacy_acls_grace=legacy_acls_at(70.0)),
             [
                 "do remove /run/nodeagent/consul-legacy-acls",
                 "do restart container consul in the System Engine: it has a leader, but stays "
@@ -62,19 +72,23 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
         pytest.param(
             make_spec(role="worker"),
-            replace(LED, is_known=None, now_s=70.0),
-            ["wait Consul to start its access rules"],
+            replace(
+                LED,
+                is_token_known=None,
+                legacy_acls_grace=replace(legacy_acls_at(70.0), content=None),
+            ),
+            ["wait Consul to start its ACL system"],
             id="a-worker-of-a-server-in-legacy-acl-mode",
         ),
         pytest.param(
             make_spec(),
-            replace(LED, legacy_acls_since="10.0 legacy", now_s=70.0),
+            replace(LED, legacy_acls_grace=legacy_acls_at(70.0)),
             ["do remove /run/nodeagent/consul-legacy-acls"],
             id="it-has-left-legacy-acl-mode",
         ),
         pytest.param(
             make_spec(),
-            replace(LED, is_known=False),
+            replace(LED, is_token_known=False),
             [
                 "block Consul does not know the server token that derives from "
                 "/etc/nodeagent/secrets.json: it was deleted, or the cluster was created with "
@@ -86,7 +100,7 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
         pytest.param(
             make_spec("worker"),
-            replace(LED, is_known=False),
+            replace(LED, is_token_known=False),
             [
                 "block Consul does not know the token that this node shows: it was deleted, this "
                 "machine was renamed or off for longer than reaper.after, the servers' Consul has "
@@ -98,7 +112,7 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
         pytest.param(
             make_spec(),
-            replace(ALONE, trouble="10.10.0.12 cannot decrypt this node's gossip"),
+            replace(ALONE, key_problem="10.10.0.12 cannot decrypt this node's gossip"),
             [
                 "block 10.10.0.12 cannot decrypt this node's gossip",
                 "fix compare the date here and there; if it is right, bring secrets.json of a "
@@ -195,19 +209,21 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
         pytest.param(
             BY_NAME,
-            replace(ALONE, join_addresses=(), unresolved=("servers.example.com",)),
+            replace(ALONE, join_addresses=(), unresolved_names=("servers.example.com",)),
             ["wait a DNS answer for servers.example.com, given as join in the spec"],
             id="name-does-not-resolve",
         ),
         pytest.param(
             TWO_NAMES,
-            replace(ALONE, join_addresses=(), unresolved=("one.example.com", "two.example.com")),
+            replace(
+                ALONE, join_addresses=(), unresolved_names=("one.example.com", "two.example.com")
+            ),
             ["wait a DNS answer for one.example.com, two.example.com, given as join in the spec"],
             id="neither-name-resolves",
         ),
         pytest.param(
             TWO_NAMES,
-            replace(ALONE, join_addresses=("10.10.0.12",), unresolved=("two.example.com",)),
+            replace(ALONE, join_addresses=("10.10.0.12",), unresolved_names=("two.example.com",)),
             ["do join Consul through 10.10.0.12"],
             id="the-name-that-resolves-is-used",
         ),
@@ -217,7 +233,7 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
                 ALONE,
                 members=(SELF, SECOND),
                 join_addresses=(),
-                unresolved=("servers.example.com",),
+                unresolved_names=("servers.example.com",),
             ),
             ["wait Consul's quorum: 2 of 3 servers are alive"],
             id="name-stopped-resolving-but-a-majority-is-there",
@@ -236,13 +252,13 @@ CLOUD = make_spec(join="['provider=digitalocean region=nyc3 tag_name=demo']")
         ),
         pytest.param(
             CLOUD,
-            replace(ALONE, join_addresses=(), is_alone=True, alone_since="10.0 alone", now_s=69.0),
+            replace(ALONE, join_addresses=(), is_alone=True, alone_grace=alone_at(69.0)),
             ["wait Consul's quorum: 1 of 3 servers are alive"],
             id="it-has-met-nobody-for-a-moment",
         ),
         pytest.param(
             CLOUD,
-            replace(ALONE, join_addresses=(), is_alone=True, alone_since="10.0 alone", now_s=70.0),
+            replace(ALONE, join_addresses=(), is_alone=True, alone_grace=alone_at(70.0)),
             [
                 "do remove /run/nodeagent/consul-alone",
                 "do restart container consul in the System Engine: it has found no other "
@@ -292,7 +308,7 @@ class Refused:
 def refused(consul: Refused, spec: NodeSpec) -> str:
     machine = World().machine(spec, "10.10.0.11")
     host = replace(machine.host, consul=consul)  # type: ignore[arg-type] # a part of one
-    return quorum.observe(spec, host).trouble
+    return quorum.observe(spec, host).key_problem
 
 
 def test_a_node_that_is_alone_knocks_at_one_other_in_each_round() -> None:
@@ -306,7 +322,7 @@ def test_a_node_that_is_alone_knocks_at_one_other_in_each_round() -> None:
 
 
 @pytest.mark.parametrize("leader", ["", None], ids=["no-leader", "no-answer"])
-def test_a_node_among_servers_that_elect_nobody_looks_at_their_certificates(
+def test_a_node_among_servers_that_elect_nobody_checks_their_certificates(
     leader: str | None,
 ) -> None:
     consul = Refused(SECOND, THIRD, leader=leader)
@@ -365,11 +381,11 @@ def test_names_are_resolved_again_each_time_and_addresses_taken_as_they_are() ->
     spec = make_spec(join="[10.10.0.12, servers.example.com, gone.example.com, 'provider=x a=b']")
     machine = World().machine(spec, "10.10.0.11")
     run_cycle(spec, machine.host, STEPS[:5], lambda _: None)
-    assert quorum.observe(spec, machine.host).unresolved == (
+    assert quorum.observe(spec, machine.host).unresolved_names == (
         "servers.example.com",
         "gone.example.com",
     )
     machine.resolver.names["servers.example.com"] = ("10.10.0.12", "10.10.0.13")
     state = quorum.observe(spec, machine.host)
     assert state.join_addresses == ("10.10.0.12", "10.10.0.13")
-    assert state.unresolved == ("gone.example.com",)
+    assert state.unresolved_names == ("gone.example.com",)

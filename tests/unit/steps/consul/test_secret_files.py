@@ -64,7 +64,7 @@ def plan(machine: Machine) -> list[str]:
     )
 
 
-def settle(machine: Machine) -> list[str]:
+def converge(machine: Machine) -> list[str]:
     """Make every change there is to make; return what was said in the end."""
     for _ in range(10):
         next_plan = secret_files.diff(
@@ -77,9 +77,9 @@ def settle(machine: Machine) -> list[str]:
     raise AssertionError(plan_lines(next_plan))
 
 
-def settled(role: str = "server", **spec: object) -> Machine:
+def converged(role: str = "server", **spec: object) -> Machine:
     machine = node(role, **spec)
-    assert settle(machine)[0].startswith("done ")
+    assert converge(machine)[0].startswith("done ")
     return machine
 
 
@@ -103,7 +103,7 @@ def test_a_servers_first_boot() -> None:
         0
     ].apply(machine.host)
     assert plan(machine) == [CA, issue("there is none"), KEYS, TOKENS]
-    assert settle(machine) == ["done certificate valid for 30 more days"]
+    assert converge(machine) == ["done certificate valid for 30 more days"]
 
 
 def test_a_workers_first_boot() -> None:
@@ -111,7 +111,7 @@ def test_a_workers_first_boot() -> None:
     assert plan(machine) == [MAKE]
     machine.files.write(paths.NODE_TOKEN, own_tokens(machine).dump().reveal(), 0o600)
     assert plan(machine) == [CA, CERTIFICATE, KEYS, TOKENS]
-    assert settle(machine) == ["done certificate valid for 7300 more days"]
+    assert converge(machine) == ["done certificate valid for 7300 more days"]
 
 
 def derived(machine: Machine) -> Keys:
@@ -128,7 +128,7 @@ def own_tokens(machine: Machine, in_use: str = "") -> NodeTokens:
 
 
 def test_a_server_shows_the_servers_token_and_a_new_worker_the_user_datas() -> None:
-    server, worker = settled(), settled("worker")
+    server, worker = converged(), converged("worker")
     keys = derived(server)
     assert keys.server_token is not None
     own = NodeTokens.parse(server.files.texts[paths.NODE_TOKEN])
@@ -162,9 +162,9 @@ def test_a_server_shows_the_servers_token_and_a_new_worker_the_user_datas() -> N
 
 
 def test_a_worker_shows_its_own_token_once_it_is_admitted() -> None:
-    machine = settled("worker")
+    machine = converged("worker")
     machine.files.write(paths.NODE_TOKEN, own_tokens(machine, "yes").dump().reveal(), 0o600)
-    settle(machine)
+    converge(machine)
     shown = file(machine, paths.CONSUL_TOKENS)
     assert shown["token"] == shown["agent"] != worker_secrets().enrolment.reveal()
     assert file(machine, paths.CONSUL_KEYS)["acl"] == {
@@ -173,7 +173,7 @@ def test_a_worker_shows_its_own_token_once_it_is_admitted() -> None:
 
 
 def test_no_two_nodes_make_the_same_token() -> None:
-    texts = [settled(role).files.texts[paths.NODE_TOKEN] for role in ("server", "worker") * 2]
+    texts = [converged(role).files.texts[paths.NODE_TOKEN] for role in ("server", "worker") * 2]
     recoveries = [NodeTokens.parse(text).recovery for text in texts]
     assert len(set(recoveries)) == 4
     assert [len(NodeTokens.parse(text).tokens) for text in texts] == [0, 1, 0, 1]
@@ -181,7 +181,7 @@ def test_no_two_nodes_make_the_same_token() -> None:
 
 def test_every_file_with_a_key_in_it_is_for_root_alone() -> None:
     for role in ("server", "worker"):
-        machine = settled(role)
+        machine = converged(role)
         ours = [path for path in machine.files.texts if paths.STATE in path.parents]
         assert len(ours) == 5
         assert {machine.files.modes[path] for path in ours} == {0o600}
@@ -191,16 +191,16 @@ def test_every_file_with_a_key_in_it_is_for_root_alone() -> None:
     ("path", "written"), [(paths.CONSUL_AUTHORITIES, CA), (paths.CONSUL_KEYS, KEYS)]
 )
 def test_a_file_that_is_not_roots_alone_is_written_again(path: Path, written: str) -> None:
-    machine = settled()
+    machine = converged()
     machine.files.modes[path] = 0o644
     assert plan(machine) == [PENDING, written]
-    settle(machine)
+    converge(machine)
     assert machine.files.is_private(path)
 
 
 def test_nothing_that_is_seen_shows_a_secret() -> None:
     for role in ("server", "worker"):
-        machine = settled(role)
+        machine = converged(role)
         shown = repr(secret_files.observe(machine.spec, machine.host))
         texts = "".join(machine.files.texts.values())
         assert "PRIVATE KEY" in texts
@@ -218,7 +218,7 @@ Alteration = Callable[[Machine], object]
 
 def altered(change: Alteration, role: str = "server") -> list[str]:
     """What a node that was all right plans after this."""
-    machine = settled(role)
+    machine = converged(role)
     change(machine)
     return plan(machine)
 
@@ -386,7 +386,7 @@ KEYRING = (
         pytest.param(
             with_keyring(gossip(NEW), gossip(server_secrets())),
             ["done certificate valid for 30 more days"],
-            id="the-keyring-has-ours-beside-another",
+            id="the-keyring-has-ours-and-another",
         ),
         pytest.param(
             with_keyring(gossip(NEW)),
@@ -536,7 +536,7 @@ def test_security_off_needs_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("lifetime", "after", "words"),
+    ("lifetime", "after", "time_left"),
     [
         ("30d", 0.0, "30 more days"),
         ("2d", 0.0, "2 more days"),
@@ -546,14 +546,14 @@ def test_security_off_needs_nothing() -> None:
         ("5m", 0.0, "5 more minutes"),
     ],
 )
-def test_how_long_a_certificate_is_valid(lifetime: str, after: float, words: str) -> None:
-    machine = settled(consul=f"{{certificate_lifetime: {lifetime}}}")
+def test_how_long_a_certificate_is_valid(lifetime: str, after: float, time_left: str) -> None:
+    machine = converged(consul=f"{{certificate_lifetime: {lifetime}}}")
     machine.clock.t += after
-    assert plan(machine) == [f"done certificate valid for {words}"]
+    assert plan(machine) == [f"done certificate valid for {time_left}"]
 
 
 def test_a_shorter_lifetime_in_the_spec_waits_and_a_longer_one_does_not() -> None:
-    machine = settled(consul="{certificate_lifetime: 30d}")
+    machine = converged(consul="{certificate_lifetime: 30d}")
     machine.spec = make_spec(consul="{certificate_lifetime: 10d}")
     assert plan(machine) == ["done certificate valid for 30 more days"]
     machine.spec = make_spec(consul="{certificate_lifetime: 90d}")
@@ -564,19 +564,19 @@ def test_near_the_end_of_its_ca_a_server_does_not_issue_again_and_again() -> Non
     """No certificate outlives its CA, so half of the lifetime may be more than there is."""
     machine = node()
     machine.clock.t += 20 * 365 * DAY - 5 * DAY
-    assert settle(machine) == ["done certificate valid for 5 more days"]
+    assert converge(machine) == ["done certificate valid for 5 more days"]
     machine.clock.t += DAY
-    assert settle(machine) == ["done certificate valid for 4 more days"]
+    assert converge(machine) == ["done certificate valid for 4 more days"]
 
 
 def test_a_clock_that_was_ahead_is_set_right() -> None:
     """The certificate of a machine whose clock was three days ahead is not valid yet."""
     machine = node()
     machine.clock.t += 3 * DAY
-    settle(machine)
+    converge(machine)
     machine.clock.t -= 3 * DAY
     assert plan(machine) == [PENDING, issue("the one here is not valid yet")]
-    assert settle(machine) == ["done certificate valid for 30 more days"]
+    assert converge(machine) == ["done certificate valid for 30 more days"]
 
 
 # -- kills
@@ -588,7 +588,7 @@ def test_killed_after_any_change_the_next_run_goes_on(role: str, start: str) -> 
     """And Consul reads its files again afterwards, unless they are its first."""
     kept = OTHER_CA if role == "server" else for_workers(OTHER_CA, make_spec(), PKI, NOW)
     for after in range(12):
-        machine = node(role) if start == "fresh" else settled(role)
+        machine = node(role) if start == "fresh" else converged(role)
         if start == "other-ca":
             keep(machine, kept)
         applied = 0
@@ -601,7 +601,7 @@ def test_killed_after_any_change_the_next_run_goes_on(role: str, start: str) -> 
             for change in next_plan.changes[: after - applied]:
                 change.apply(machine.host)
                 applied += 1
-        assert settle(machine)[0].startswith("done certificate valid")
+        assert converge(machine)[0].startswith("done certificate valid")
         if start == "other-ca":
             assert machine.files.exists(paths.CONSUL_RELOAD_PENDING), after
         own = NodeTokens.parse(machine.files.texts[paths.NODE_TOKEN])
@@ -610,8 +610,8 @@ def test_killed_after_any_change_the_next_run_goes_on(role: str, start: str) -> 
 
 def test_a_node_whose_token_was_removed_still_reaches_its_running_consul() -> None:
     """Consul knows the recovery token with which it was started: another one would be refused."""
-    machine = settled("worker")
+    machine = converged("worker")
     before = file(machine, paths.CONSUL_TOKENS)["recovery"]
     machine.files.remove(paths.NODE_TOKEN)
-    settle(machine)
+    converge(machine)
     assert file(machine, paths.CONSUL_TOKENS)["recovery"] == before

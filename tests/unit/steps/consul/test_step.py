@@ -14,13 +14,15 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import Cycle, run_cycle
+from nodeagent.converge.grace_period import GracePeriod
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.machine.model import ConsulSelf, ContainerState, Unit
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config, secret_files
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_config import render
-from nodeagent.steps.consul.consul_state import LEAST_FREE_BYTES, ConsulState
-from nodeagent.steps.consul.step import HUNG_S, LAST_SEEN, OTHER_KEYS, SYSTEM_ENGINE
+from nodeagent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState
+from nodeagent.steps.consul.step import HUNG_S, OUTDATED_KEYS, SERVER_METADATA, SYSTEM_ENGINE
 from nodeagent.steps.node import identity, kernel
 from tests.unit.expect import assert_golden, plan_lines
 from tests.unit.fakes import NOW, FakeWeb, Machine, World, make_spec
@@ -28,7 +30,7 @@ from tests.unit.fakes import NOW, FakeWeb, Machine, World, make_spec
 SPEC = make_spec()
 ADDRESS, NAME = "10.10.0.11", "server11"
 CONFIG = render(SPEC, ADDRESS, NAME)
-DEFINITION = consul_config.container(SPEC, CONFIG).definition
+DEFINITION = consul_config.container_definition(SPEC, CONFIG).definition
 UNIT = Unit("loaded", "active", "run-1", "enabled")
 AGENT = ConsulSelf(NAME, "dc1", server=True, address=ADDRESS, version="1.21.0")
 FOREIGN = ConsulSelf("old-web1", "nyc3", server=False, address="10.10.0.11", version="1.8.7")
@@ -40,8 +42,8 @@ RIGHT = ConsulState(
     agent=AGENT,
     config=CONFIG,
     unit=UNIT,
-    archive_is_here=False,
-    engine_answers=True,
+    has_spec_archive=False,
+    system_engine_answers=True,
     has_image=True,
     container=RUNNING,
 )
@@ -50,13 +52,14 @@ FRESH = replace(
     agent=None,
     config=None,
     unit=Unit("loaded", "inactive", "", "disabled"),
-    engine_answers=False,
+    system_engine_answers=False,
     has_image=False,
     container=None,
 )
-STARTED = replace(FRESH, unit=UNIT, engine_answers=True)
+STARTED = replace(FRESH, unit=UNIT, system_engine_answers=True)
 LOADED = replace(STARTED, has_image=True)
 DEAD = replace(RIGHT, agent=None)
+RELOAD_PENDING = PendingReload(paths.CONSUL_RELOAD_PENDING, is_pending=True)
 
 DIGEST = "ab" * 32
 ARCHIVE = f"/var/lib/nodeagent/images/{DIGEST}"
@@ -112,7 +115,7 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
             id="system-engine-between-two-vain-starts",
         ),
         pytest.param(
-            SPEC, replace(STARTED, engine_answers=False),
+            SPEC, replace(STARTED, system_engine_answers=False),
             ["wait the System Engine to answer on its socket"], id="system-engine-silent",
         ),
         pytest.param(
@@ -122,7 +125,7 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
             FROM_ARCHIVE, STARTED, ["do fetch /media/consul.tar"], id="image-from-archive-fetched"
         ),
         pytest.param(
-            FROM_ARCHIVE, replace(STARTED, archive_is_here=True),
+            FROM_ARCHIVE, replace(STARTED, has_spec_archive=True),
             [f"do load image hashicorp/consul:1.21 from {ARCHIVE}"],
             id="image-from-archive-loaded",
         ),
@@ -140,34 +143,34 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
             id="config-edited-by-hand-and-the-right-one-is-asked-about-first",
         ),
         pytest.param(
-            SPEC, replace(RIGHT, config="{}", verdict=""),
+            SPEC, replace(RIGHT, config="{}", validation_error=""),
             ["do write /var/lib/nodeagent/consul/config/consul.json"],
             id="config-edited-by-hand",
         ),
         pytest.param(
-            SPEC, replace(RIGHT, config="{}", verdict="invalid config key colour"),
+            SPEC, replace(RIGHT, config="{}", validation_error="invalid config key colour"),
             ["block Consul refuses its new configuration and keeps the old one: "
              "invalid config key colour",
              "fix edit /etc/nodeagent/node.yaml"],
             id="config-refused",
         ),
         pytest.param(
-            SPEC, replace(RIGHT, reload_pending=True),
+            SPEC, replace(RIGHT, reload=RELOAD_PENDING),
             ["do have Consul read its keys and certificates again",
              "do remove /run/nodeagent/consul-reload-pending"],
             id="keys-changed",
         ),
         pytest.param(
-            SPEC, replace(DEAD, reload_pending=True),
+            SPEC, replace(DEAD, reload=RELOAD_PENDING),
             ["wait Consul to answer on 127.0.0.1:8500"], id="keys-changed-while-it-starts",
         ),
         pytest.param(
-            make_spec(join="[10.10.0.11, 10.10.0.12]"), replace(RIGHT, verdict=""),
+            make_spec(join="[10.10.0.11, 10.10.0.12]"), replace(RIGHT, validation_error=""),
             ["do write /var/lib/nodeagent/consul/config/consul.json", CREATE],
             id="spec-changed",
         ),
         pytest.param(
-            make_spec(datacenter="nyc3"), replace(RIGHT, verdict=""),
+            make_spec(datacenter="nyc3"), replace(RIGHT, validation_error=""),
             ["do write /var/lib/nodeagent/consul/config/consul.json", CREATE],
             id="datacenter-changed",
         ),
@@ -214,21 +217,21 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
             id="crash-looping-with-one-line",
         ),
         pytest.param(
-            SPEC, replace(DEAD, is_long_off=True),
+            SPEC, replace(DEAD, was_down_too_long=True),
             ["do remove /var/lib/nodeagent/consul/data/server_metadata.json",
              "do restart container consul in the System Engine: it was off for too long, and would "
              "wait before it exits"],
             id="off-for-more-than-a-week",
         ),
         pytest.param(
-            SPEC, replace(DEAD, is_long_off=True, container=None),
+            SPEC, replace(DEAD, was_down_too_long=True, container=None),
             ["do remove /var/lib/nodeagent/consul/data/server_metadata.json"],
             id="off-for-more-than-a-week-and-not-started-yet",
         ),
         pytest.param(
             SPEC,
             replace(DEAD, container=replace(RUNNING, status="restarting", restarts=9),
-                    reload_pending=True),
+                    reload=RELOAD_PENDING),
             ["do restart container consul in the System Engine: its keys or certificates were "
              "replaced",
              "do remove /run/nodeagent/consul-reload-pending"],
@@ -276,14 +279,14 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
         ),
         pytest.param(
             SPEC,
-            replace(RIGHT, unit=replace(UNIT, active="activating"), engine_answers=False,
+            replace(RIGHT, unit=replace(UNIT, active="activating"), system_engine_answers=False,
                     has_image=False, container=None),
             ["wait nodeagent-engine.service to start"],
             id="our-consul-outlives-a-restart-of-the-system-engine",
         ),
         pytest.param(
             SPEC,
-            replace(RIGHT, unit=replace(UNIT, active="failed"), engine_answers=False,
+            replace(RIGHT, unit=replace(UNIT, active="failed"), system_engine_answers=False,
                     has_image=False, container=None, journal=("boom",)),
             ["block nodeagent-engine.service fails: boom",
              "fix journalctl -u nodeagent-engine.service"],
@@ -303,13 +306,13 @@ HAS = ConsulState(
     agent=AGENT,
     config=BINARY_CONFIG,
     unit=UNIT,
-    archive_is_here=True,
-    program_of=DIGEST,
+    has_spec_archive=True,
+    binary_source=DIGEST,
 )
 STOPPED = replace(HAS, agent=None, unit=Unit("loaded", "inactive", "", "enabled"))
-MARK = "do write /run/nodeagent/consul-restart-pending"
+MARK_RESTART = "do write /run/nodeagent/consul-restart-pending"
 PUT = f"do put the program of {ARCHIVE} at /var/lib/nodeagent/consul/bin/consul"
-NOTE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
+RECORD_SOURCE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
 
 
 @pytest.mark.parametrize(
@@ -317,21 +320,21 @@ NOTE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
     [
         pytest.param(BINARY, HAS, ["done Consul 1.21.0 at 10.10.0.11"], id="all-right"),
         pytest.param(
-            make_spec(consul="{runtime: binary}"), replace(STOPPED, program_of=None),
+            make_spec(consul="{runtime: binary}"), replace(STOPPED, binary_source=None),
             ["block runtime binary has no program to run",
              "fix give consul.archive and consul.sha256 in /etc/nodeagent/node.yaml"],
             id="no-program-given",
         ),
         pytest.param(
-            BINARY, replace(STOPPED, program_of=None, archive_is_here=False, config=None),
+            BINARY, replace(STOPPED, binary_source=None, has_spec_archive=False, config=None),
             ["do fetch /media/consul.zip"], id="first-boot",
         ),
         pytest.param(
-            BINARY, replace(STOPPED, program_of=None, config=None), [PUT, NOTE],
+            BINARY, replace(STOPPED, binary_source=None, config=None), [PUT, RECORD_SOURCE],
             id="archive-fetched",
         ),
         pytest.param(
-            BINARY, replace(HAS, program_of="cd" * 32), [MARK, PUT, NOTE],
+            BINARY, replace(HAS, binary_source="cd" * 32), [MARK_RESTART, PUT, RECORD_SOURCE],
             id="another-version-while-running",
         ),
         pytest.param(
@@ -339,18 +342,18 @@ NOTE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
             ["do write /var/lib/nodeagent/consul/config/consul.json"], id="config-missing",
         ),
         pytest.param(
-            BINARY, replace(HAS, config="{}", verdict=""),
-            [MARK, "do write /var/lib/nodeagent/consul/config/consul.json"],
+            BINARY, replace(HAS, config="{}", validation_error=""),
+            [MARK_RESTART, "do write /var/lib/nodeagent/consul/config/consul.json"],
             id="config-changed-while-running",
         ),
         pytest.param(
-            BINARY, replace(HAS, restart_pending="run-1"),
+            BINARY, replace(HAS, invocation_to_restart="run-1"),
             ["do restart nodeagent-consul.service: its program or configuration changed"],
             id="killed-before-restart",
         ),
         pytest.param(
-            BINARY, replace(HAS, restart_pending="run-0"), ["done Consul 1.21.0 at 10.10.0.11"],
-            id="killed-after-restart",
+            BINARY, replace(HAS, invocation_to_restart="run-0"),
+            ["done Consul 1.21.0 at 10.10.0.11"], id="killed-after-restart",
         ),
         pytest.param(
             BINARY, replace(STOPPED, unit=replace(STOPPED.unit, enabled="disabled")),
@@ -430,20 +433,20 @@ def test_a_new_release_of_ours_restarts_no_consul(join: str, runtime: str) -> No
     old.pop("disable_http_unprintable_char_filter", None)
     old["retry_interval"] = "500ms"
     text = json.dumps(old, indent=2) + "\n"
-    binds = consul_config.container(spec, text).binds[:2]
-    container = replace(consul_config.container(spec, text), binds=binds)
+    binds = consul_config.container_definition(spec, text).binds[:2]
+    container = replace(consul_config.container_definition(spec, text), binds=binds)
     state = replace(RIGHT, config=text, container=ContainerState(container.definition, "running"))
     if runtime == "binary":
         state = replace(HAS, config=text)
     assert plan_lines(consul.diff(spec, state)) == ["done Consul 1.21.0 at 10.10.0.11"]
     moved = make_spec(join=join, consul=section, domain="example")
-    config = consul_config.render_for(moved, state)
+    config = consul_config.render_for_node(moved, state)
     assert config == render(moved, ADDRESS, NAME), "all of it is taken up with the next change"
 
 
 def test_a_classic_swarm_whose_keys_consul_refuses_is_worth_a_restart() -> None:
-    text = consul_config._as_older_releases(CONFIG)
-    container = consul_config.container(SPEC, text, has_tmp=False).definition
+    text = consul_config._as_older_releases_write_it(CONFIG)
+    container = consul_config.container_definition(SPEC, text, has_tmp=False).definition
     state = replace(RIGHT, config=text, container=ContainerState(container, "running"))
     for version, is_classic, is_kept in (
         ("1.21.4", True, True),
@@ -451,7 +454,7 @@ def test_a_classic_swarm_whose_keys_consul_refuses_is_worth_a_restart() -> None:
         ("1.21.5", False, True),
     ):
         now = replace(state, agent=replace(AGENT, version=version), is_classic=is_classic)
-        assert (consul_config.render_for(SPEC, now) == text) == is_kept
+        assert (consul_config.render_for_node(SPEC, now) == text) == is_kept
 
 
 def test_a_cloud_is_not_asked_twice_a_second() -> None:
@@ -459,14 +462,14 @@ def test_a_cloud_is_not_asked_twice_a_second() -> None:
     assert json.loads(render(cloud, ADDRESS, NAME))["retry_interval"] == "15s"
 
 
-def test_only_servers_are_told_how_many_there_are() -> None:
+def test_only_servers_have_bootstrap_expect() -> None:
     assert json.loads(render(make_spec(servers=5), ADDRESS, NAME))["bootstrap_expect"] == 5
     assert "bootstrap_expect" not in json.loads(render(make_spec("worker"), ADDRESS, NAME))
 
 
 def test_another_configuration_is_another_container() -> None:
-    assert consul_config.container(SPEC, CONFIG).definition == DEFINITION
-    assert consul_config.container(SPEC, CONFIG + " ").definition != DEFINITION
+    assert consul_config.container_definition(SPEC, CONFIG).definition == DEFINITION
+    assert consul_config.container_definition(SPEC, CONFIG + " ").definition != DEFINITION
 
 
 IMAGE_TAR = "from/archive:1 as a file"
@@ -544,46 +547,52 @@ WAITS = "answer: it hangs, and is restarted after 3 minutes of that"
 SHORTLY, LONG = 1000 + HUNG_S - 1, 1000 + HUNG_S
 
 
+def grace(marker_text: str, now_s: float = 0.0) -> GracePeriod:
+    return GracePeriod(paths.CONSUL_HUNG, marker_text, now_s)
+
+
 @pytest.mark.parametrize(
     ("state", "plan"),
     [
-        pytest.param(replace(DEAD, hung="Consul"), [f"do write {HUNG}"], id="noticed"),
+        pytest.param(replace(DEAD, hang="Consul"), [f"do write {HUNG}"], id="noticed"),
         pytest.param(
-            replace(DEAD, hung="Consul", hung_since="1000.000 Consul", now_s=SHORTLY),
+            replace(DEAD, hang="Consul", hang_grace=grace("1000.000 Consul", SHORTLY)),
             [f"wait Consul to {WAITS}"], id="for-a-while",
         ),
         pytest.param(
-            replace(DEAD, hung="Consul", hung_since=SINCE, now_s=LONG),
+            replace(DEAD, hang="Consul", hang_grace=grace(SINCE, LONG)),
             [f"do write {HUNG}"], id="now-the-other-one",
         ),
         pytest.param(
-            replace(DEAD, hung="Consul", hung_since="1000.000 Consul", now_s=LONG),
+            replace(DEAD, hang="Consul", hang_grace=grace("1000.000 Consul", LONG)),
             [f"do remove {HUNG}",
              "do restart container consul in the System Engine: no answer for 3 minutes"],
             id="too-long",
         ),
         pytest.param(
-            replace(DEAD, hung="Consul", container=None, hung_since="1.000 Consul", now_s=LONG),
+            replace(DEAD, hang="Consul", container=None, hang_grace=grace("1.000 Consul", LONG)),
             ["wait an answer from what listens on 127.0.0.1:8500"], id="somebody-elses",
         ),
         pytest.param(
-            replace(RIGHT, hung=SYSTEM_ENGINE, hung_since=SINCE, now_s=SHORTLY, container=None),
+            replace(RIGHT, hang=SYSTEM_ENGINE, hang_grace=grace(SINCE, SHORTLY), container=None),
             [f"wait {SYSTEM_ENGINE} to {WAITS}"], id="the-system-engine-for-a-while",
         ),
         pytest.param(
-            replace(RIGHT, hung=SYSTEM_ENGINE, hung_since=SINCE, now_s=LONG, container=None),
+            replace(RIGHT, hang=SYSTEM_ENGINE, hang_grace=grace(SINCE, LONG), container=None),
             [f"do remove {HUNG}", "do restart nodeagent-engine.service: no answer for 3 minutes"],
             id="the-system-engine-too-long",
         ),
         pytest.param(
-            replace(DEAD, hung=OTHER_KEYS, hung_since=f"1000.000 {OTHER_KEYS}", now_s=1019),
+            replace(DEAD, hang=OUTDATED_KEYS, hang_grace=grace(f"1000.000 {OUTDATED_KEYS}", 1019)),
             ["wait Consul's restart after 20 seconds: it has read other keys than this node has "
              "now"],
             id="other-keys-for-a-while",
         ),
-        pytest.param(replace(RIGHT, hung_since=SINCE), [f"do remove {HUNG}"], id="it-is-back"),
         pytest.param(
-            replace(RIGHT, free_bytes=LEAST_FREE_BYTES - 1),
+            replace(RIGHT, hang_grace=grace(SINCE)), [f"do remove {HUNG}"], id="it-is-back"
+        ),
+        pytest.param(
+            replace(RIGHT, free_bytes=MIN_FREE_BYTES - 1),
             ["block the disk is full: /var/lib/nodeagent has 63 MiB left",
              "fix df -h; then docker image prune, or journalctl --vacuum-size=100M"],
             id="disk-full",
@@ -595,7 +604,7 @@ def test_what_runs_and_does_not_work(state: ConsulState, plan: list[str]) -> Non
 
 
 def test_a_program_that_hangs_too_long_is_restarted() -> None:
-    state = replace(HAS, agent=None, hung="Consul", hung_since="1000.000 Consul", now_s=LONG)
+    state = replace(HAS, agent=None, hang="Consul", hang_grace=grace("1000.000 Consul", LONG))
     again = "do restart nodeagent-consul.service: no answer for 3 minutes"
     assert plan_lines(consul.diff(BINARY, state)) == [f"do remove {HUNG}", again]
 
@@ -627,17 +636,17 @@ def test_who_hangs_for_good_is_started_anew_once_and_the_node_goes_on(
 def test_a_node_gets_over_the_token_of_another_one_and_back() -> None:
     """Consul reads its files again for nobody but who shows the token that it has read before."""
     machine = machine_with("{}", {})
-    assert settle(machine)
+    assert becomes_ready(machine)
     own_token = machine.files.texts[paths.NODE_TOKEN]
     another = json.dumps({**json.loads(own_token), "recovery": str(uuid.uuid4())})
     for lives, text in ((2, another), (3, own_token)):
         machine.files.write(paths.NODE_TOKEN, text, 0o600)
-        assert settle(machine)
+        assert becomes_ready(machine)
         assert machine.consul_lives == lives
         assert not machine.files.exists(paths.CONSUL_HUNG)
 
 
-def settle(machine: Machine) -> bool:
+def becomes_ready(machine: Machine) -> bool:
     """Whether it is ready within a minute."""
     for _ in range(60):
         if cycle(machine).is_ready:
@@ -660,39 +669,49 @@ def test_who_hangs_again_and_again_and_comes_back_is_left_alone(program: str) ->
     assert (machine.consul_lives, machine.systemd.restarts) == (1, 0)
 
 
-NAMES_CONFIG = render(SPEC, ADDRESS, NAME, answers_names=True)
+NAMES_CONFIG = render(SPEC, ADDRESS, NAME, serves_dns=True)
 ANSWERS_NAMES = replace(
     RIGHT,
     config=NAMES_CONFIG,
     container=replace(
         RUNNING,
-        definition=consul_config.container(SPEC, NAMES_CONFIG, answers_names=True).definition,
+        definition=consul_config.container_definition(
+            SPEC, NAMES_CONFIG, serves_dns=True
+        ).definition,
     ),
-    answers_names=True,
+    serves_dns=True,
     forwarders=("10.10.0.1", "1.1.1.1"),
 )
 RECURSORS = '{\n  "recursors": [\n    "10.10.0.1",\n    "1.1.1.1"\n  ]\n}\n'
-TOLD = ["do write /run/nodeagent/consul-reload-pending", f"do write {paths.CONSUL_RECURSORS}"]
-FORGOTTEN = [TOLD[0], f"do remove {paths.CONSUL_RECURSORS}"]
+WRITE_RECURSORS = [
+    "do write /run/nodeagent/consul-reload-pending",
+    f"do write {paths.CONSUL_RECURSORS}",
+]
+REMOVE_RECURSORS = [WRITE_RECURSORS[0], f"do remove {paths.CONSUL_RECURSORS}"]
 
 
 @pytest.mark.parametrize(
     ("version", "changes", "plan"),
     [
-        pytest.param("1.17.4", {}, TOLD, id="it-answers-for-addresses"),
+        pytest.param("1.17.4", {}, WRITE_RECURSORS, id="it-answers-for-addresses"),
         pytest.param("1.21.0", {"recursors": RECURSORS}, ["done"], id="it-knows-whom-to-ask"),
         pytest.param(
             "1.21.0",
             {"recursors": RECURSORS, "forwarders": ("9.9.9.9",)},
-            TOLD,
+            WRITE_RECURSORS,
             id="the-owner-has-another-server",
         ),
         pytest.param("1.21.0", {"forwarders": ()}, ["done"], id="nobody-to-ask"),
         pytest.param(
-            "1.21.0", {"recursors": RECURSORS, "forwarders": ()}, FORGOTTEN, id="nobody-any-more"
+            "1.21.0",
+            {"recursors": RECURSORS, "forwarders": ()},
+            REMOVE_RECURSORS,
+            id="nobody-any-more",
         ),
         pytest.param("1.16.6", {}, ["done"], id="it-refuses-them"),
-        pytest.param("1.16.6", {"recursors": RECURSORS}, FORGOTTEN, id="an-older-one-is-back"),
+        pytest.param(
+            "1.16.6", {"recursors": RECURSORS}, REMOVE_RECURSORS, id="an-older-one-is-back"
+        ),
     ],
 )
 def test_consul_asks_others_only_where_it_refuses_no_reverse_names(
@@ -720,20 +739,21 @@ def test_a_formed_cluster_keeps_what_it_began_with_and_is_not_restarted_for_it()
     older = {name: value for name, value in old.items() if name != "autopilot"}
     for began in (old, older):
         text = json.dumps(began, indent=2) + "\n"
-        state = replace(RIGHT, config=text, is_formed=True)
-        assert consul_config.render_for(five, state) == text
-        unformed = replace(state, is_formed=False)  # or by a version that did not write it down
-        assert consul_config.render_for(five, unformed) == render(five, ADDRESS, NAME)
-        assert consul_config.render_for(make_spec(servers=3), unformed) == text
-        assert consul_config.render_for(make_spec("worker"), state) == render(
+        state = replace(RIGHT, config=text, has_joined_swarm=True)
+        assert consul_config.render_for_node(five, state) == text
+        # Or by a version that did not write it down.
+        unformed = replace(state, has_joined_swarm=False)
+        assert consul_config.render_for_node(five, unformed) == render(five, ADDRESS, NAME)
+        assert consul_config.render_for_node(make_spec(servers=3), unformed) == text
+        assert consul_config.render_for_node(make_spec("worker"), state) == render(
             make_spec("worker"), ADDRESS, NAME
         )
-    other = replace(RIGHT, config=json.dumps({**older, "domain": "old"}), is_formed=True)
-    assert json.loads(consul_config.render_for(five, other)) == older, (
+    other = replace(RIGHT, config=json.dumps({**older, "domain": "old"}), has_joined_swarm=True)
+    assert json.loads(consul_config.render_for_node(five, other)) == older, (
         "all else is as the spec says"
     )
-    damaged = replace(RIGHT, config="{", is_formed=True)
-    assert consul_config.render_for(five, damaged) == render(five, ADDRESS, NAME)
+    damaged = replace(RIGHT, config="{", has_joined_swarm=True)
+    assert consul_config.render_for_node(five, damaged) == render(five, ADDRESS, NAME)
 
 
 def test_a_program_that_does_not_answer_has_refused_nothing() -> None:
@@ -759,6 +779,6 @@ def test_a_program_that_does_not_answer_has_refused_nothing() -> None:
 def test_a_server_that_was_off_for_long_starts(text: str, is_removed: bool) -> None:
     """As Consul has it: agent/consul/server_metadata.go."""
     machine = World().machine(make_spec(servers=1), "10.10.0.11")
-    machine.files.write(LAST_SEEN, text, 0o600)
+    machine.files.write(SERVER_METADATA, text, 0o600)
     run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
-    assert machine.files.exists(LAST_SEEN) != is_removed
+    assert machine.files.exists(SERVER_METADATA) != is_removed

@@ -22,7 +22,7 @@ def test_each_server_writes_down_who_has_a_vote() -> None:
     assert not world.machines["worker21"].files.exists(paths.VOTER_NAMES)
 
 
-def test_who_calls_himself_a_server_is_not_written_down() -> None:
+def test_a_member_that_only_claims_to_be_a_server_is_not_recorded() -> None:
     world = ready_cluster()
     world.machines["worker21"].consul.is_server = True
     world.left_consul.add("worker21")  # so that it gets no vote

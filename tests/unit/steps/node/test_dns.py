@@ -39,34 +39,34 @@ RULES = (
 
 RIGHT = DnsState(
     unit=UP,
-    is_resolved=True,
+    uses_resolved=True,
     resolv_conf=RESOLVED_STUB,
-    homes=OURS,
+    address_interfaces=OURS,
     listeners=(ELSEWHERE, RESOLVED_THERE),
-    peers=PEERS,
+    peer_networks=PEERS,
     rules=RULES,
     environment=f"{PEERS_LINE}DOMAIN=consul\n",
     drop_in=DROP_IN_TEXT,
     resolved=Unit("loaded", "active", "run-7", "enabled"),
-    routed=("consul",),
+    routed_domains=("consul",),
 )
 FRESH = replace(
     RIGHT,
     unit=Unit("loaded", "inactive", "", "disabled"),
-    homes=(),
+    address_interfaces=(),
     listeners=(ELSEWHERE,),
     environment=None,
     drop_in=None,
-    routed=(),
+    routed_domains=(),
 )
 OWNERS = "# the owner's\nsearch example\nnameserver 10.10.0.1\noptions timeout:2"
 PLAIN = DnsState(
     unit=UP,
-    is_resolved=False,
+    uses_resolved=False,
     resolv_conf=OWNERS.replace("nameserver", f"{LINE}nameserver", 1),
-    homes=OURS,
+    address_interfaces=OURS,
     listeners=(CONSUL_THERE,),
-    peers=PEERS,
+    peer_networks=PEERS,
     rules=RULES,
     environment=PEERS_LINE,
 )
@@ -128,7 +128,7 @@ def port_taken(holders: str) -> list[str]:
             id="unit-masked",
         ),
         pytest.param(
-            replace(RIGHT, homes=()),
+            replace(RIGHT, address_interfaces=()),
             [f"do restart {UNIT}: {ADDRESS} is gone"],
             id="interface-deleted",
         ),
@@ -143,17 +143,17 @@ def port_taken(holders: str) -> list[str]:
             id="one-network-too-many",
         ),
         pytest.param(
-            replace(RIGHT, unfiltered=("eth1",)),
+            replace(RIGHT, unfiltered_interfaces=("eth1",)),
             [f"do restart {UNIT}: other machines could query it"],
             id="somebody-switched-the-filter-off",
         ),
         pytest.param(
-            replace(RIGHT, peers=PEERS[:1]),
+            replace(RIGHT, peer_networks=PEERS[:1]),
             ["do write /var/lib/nodeagent/dns.env"],
             id="a-network-is-gone",
         ),
         pytest.param(
-            replace(RIGHT, homes=("eth7",)),
+            replace(RIGHT, address_interfaces=("eth7",)),
             [
                 f"block {ADDRESS} is this machine's address on eth7 already",
                 "fix give eth7 another address",
@@ -166,8 +166,8 @@ def port_taken(holders: str) -> list[str]:
             id="domain-changed",
         ),
         pytest.param(
-            replace(RIGHT, routed=("old",)),
-            [f"do restart {UNIT}: systemd-resolved.service was not told of consul"],
+            replace(RIGHT, routed_domains=("old",)),
+            [f"do restart {UNIT}: systemd-resolved.service has no routing domain consul"],
             id="killed-after-the-domain-was-written",
         ),
         pytest.param(
@@ -176,10 +176,10 @@ def port_taken(holders: str) -> list[str]:
                 "do write /run/nodeagent/resolved-restart-pending",
                 "do write /etc/systemd/resolved.conf.d/nodeagent.conf",
             ],
-            id="nothing-told-to-resolved",
+            id="resolved-has-no-routing-domain",
         ),
         pytest.param(
-            replace(RIGHT, listeners=(ELSEWHERE,), restart_pending="run-7"),
+            replace(RIGHT, listeners=(ELSEWHERE,), invocation_to_restart="run-7"),
             [
                 "do restart systemd-resolved.service: "
                 "/etc/systemd/resolved.conf.d/nodeagent.conf changed"
@@ -187,12 +187,12 @@ def port_taken(holders: str) -> list[str]:
             id="killed-before-the-restart",
         ),
         pytest.param(
-            replace(RIGHT, restart_pending="run-6"),
+            replace(RIGHT, invocation_to_restart="run-6"),
             ["do remove /run/nodeagent/resolved-restart-pending"],
             id="killed-after-the-restart",
         ),
         pytest.param(
-            replace(RIGHT, listeners=(ELSEWHERE,), restart_pending="run-6"),
+            replace(RIGHT, listeners=(ELSEWHERE,), invocation_to_restart="run-6"),
             [
                 f"block systemd-resolved.service does not listen on {ADDRESS}, although "
                 "/etc/systemd/resolved.conf.d/nodeagent.conf says so",
@@ -202,17 +202,17 @@ def port_taken(holders: str) -> list[str]:
             id="restarted-in-vain-and-not-again",
         ),
         pytest.param(
-            replace(RIGHT, listeners=(ELSEWHERE, CONSUL_THERE), restart_pending="run-7"),
+            replace(RIGHT, listeners=(ELSEWHERE, CONSUL_THERE), invocation_to_restart="run-7"),
             [f"wait Consul to leave port 53 of {ADDRESS} to systemd-resolved.service"],
             id="resolved-is-new-here-and-consul-answers-still",
         ),
         pytest.param(
-            replace(RIGHT, resolved=Unit("loaded", "activating"), listeners=(), routed=()),
+            replace(RIGHT, resolved=Unit("loaded", "activating"), listeners=(), routed_domains=()),
             ["wait systemd-resolved.service to start"],
             id="resolved-restarting",
         ),
         pytest.param(
-            replace(RIGHT, resolved=Unit("loaded", "inactive"), listeners=(), routed=()),
+            replace(RIGHT, resolved=Unit("loaded", "inactive"), listeners=(), routed_domains=()),
             [
                 "block systemd-resolved.service does not run, although this machine's programs "
                 "ask it for names",
@@ -309,9 +309,9 @@ TEXTS = [
                  ("192.0.2.1", "192.0.2.2"), id="three"),
     pytest.param("nameserver 2001:db8::1\nnameserver 192.0.2.1\n", ("192.0.2.1",), id="ipv6"),
     pytest.param("nameserver 127.0.0.1\nnameserver 192.0.2.1\n", ("192.0.2.1",), id="loopback"),
-    pytest.param("nameserver 127.0.0.1\n", dns.DOCKERS_OWN, id="loopback-alone"),
-    pytest.param("nameserver 0.0.0.0\n", dns.DOCKERS_OWN, id="the-machine-itself"),
-    pytest.param("nameserver fe80::1%eth0\n", dns.DOCKERS_OWN, id="with-a-zone"),
+    pytest.param("nameserver 127.0.0.1\n", dns.DOCKER_DEFAULT_SERVERS, id="loopback-alone"),
+    pytest.param("nameserver 0.0.0.0\n", dns.DOCKER_DEFAULT_SERVERS, id="the-machine-itself"),
+    pytest.param("nameserver fe80::1%eth0\n", dns.DOCKER_DEFAULT_SERVERS, id="with-a-zone"),
     pytest.param("nameserver 192.0.2.1\nsearch \udcff\x0c\x1c\x85\u2028\n",
                  ("192.0.2.1",), id="bytes-that-are-no-text"),
 ]  # fmt: skip
@@ -321,15 +321,15 @@ TEXTS = [
 def test_resolv_conf_gets_one_line_and_loses_it_again(
     text: str, upstreams: tuple[str, ...]
 ) -> None:
-    with_consul = dns.with_line(text)
+    with_consul = dns.with_consul_nameserver(text)
     before, _, after = with_consul.partition(LINE)
     assert after.startswith("nameserver")
     assert not any(line.startswith("nameserver") for line in before.split("\n"))
-    assert dns.with_line(with_consul) == with_consul
-    assert dns.without_line(with_consul) == dns.without_line(text) == text
+    assert dns.with_consul_nameserver(with_consul) == with_consul
+    assert dns.without_consul_nameserver(with_consul) == dns.without_consul_nameserver(text) == text
     for resolv_conf in (text, with_consul):
-        assert dns.container_servers(False, resolv_conf) == (ADDRESS, *upstreams)
-        assert dns.container_servers(True, resolv_conf) == (ADDRESS,)
+        assert dns.choose_container_servers(False, resolv_conf) == (ADDRESS, *upstreams)
+        assert dns.choose_container_servers(True, resolv_conf) == (ADDRESS,)
 
 
 # -- whole machines
@@ -502,7 +502,7 @@ def test_who_is_asked_for_names(
         machine.files.remove(path)
         if text is not None:
             machine.files.write(path, text, 0o644)
-    machine.systemd.stop(dns.RESOLVED)  # a moment's absence tells nothing
+    machine.systemd.stop(dns.RESOLVED)  # a moment's absence proves nothing
     assert dns.uses_resolved(machine.host) is is_asked
     assert (dns.servers(machine.host) == (ADDRESS,)) is is_asked
 
@@ -512,9 +512,9 @@ def test_who_is_asked_for_names(
 
 def config(machine: Machine) -> str:
     """Where Consul answers by its configuration: on our address (`here`), or on loopback alone."""
-    answers = consul.observe(SPEC, machine.host).answers_names
-    text = consul_config.render(SPEC, machine.address, machine.name, answers_names=answers)
-    container = consul_config.container(SPEC, text, answers_names=answers)
+    answers = consul.observe(SPEC, machine.host).serves_dns
+    text = consul_config.render(SPEC, machine.address, machine.name, serves_dns=answers)
+    container = consul_config.container_definition(SPEC, text, serves_dns=answers)
     assert container.capabilities == (("NET_BIND_SERVICE",) if answers else ())
     assert answers == ('"dns": "169.254.53.53"' in text) == ('"dns": 53' in text)
     return "here" if answers else "loopback"
@@ -544,7 +544,7 @@ def test_consul_answers_on_our_address_where_nobody_else_does() -> None:
         pytest.param(["2001:db8::1", "192.0.2.1"], ("192.0.2.1",), id="ipv4-alone"),
     ],
 )
-def test_consul_sends_no_question_on_to_its_own_machine(
+def test_consul_forwards_no_query_to_its_own_machine(
     servers: list[str], forwarders: tuple[str, ...]
 ) -> None:
     machine = plain()
@@ -573,10 +573,10 @@ def test_the_kernels_filter_is_on_where_one_of_its_two_switches_is(
         if value is not None:
             path = dns.NSSWITCH.parents[1] / f"proc/sys/net/ipv4/conf/{name}/rp_filter"
             machine.files.write(path, f"{value}\n", 0o644)
-    assert dns.observe(SPEC, machine.host).unfiltered == unfiltered
+    assert dns.observe(SPEC, machine.host).unfiltered_interfaces == unfiltered
 
 
-def test_changes_are_sentences(capsys: pytest.CaptureFixture[str]) -> None:
+def test_changes_have_readable_messages(capsys: pytest.CaptureFixture[str]) -> None:
     applied: list[Change] = []
     machine = with_resolved()
     host: Host = machine.host

@@ -16,8 +16,8 @@ from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec
 
 ID = "0123456789abcdef"
-PLACE = {"datacenter": "dc1", "domain": "consul"}
-RECORD = Record("demo", ID, "on", "server", "10.10.0.11", hostname="server11", **PLACE)
+CONSUL_NAMES = {"datacenter": "dc1", "domain": "consul"}
+RECORD = Record("demo", ID, "on", "server", "10.10.0.11", hostname="server11", **CONSUL_NAMES)
 
 
 def recorded(**changes: str) -> str:
@@ -113,9 +113,9 @@ UNREADABLE = [
             id="another-machine-by-all-but-its-firmware",
         ),
         pytest.param(
-            replace(EDITED, address="10.10.0.33", original="10.10.0.11"),
+            replace(EDITED, address="10.10.0.33", original_address="10.10.0.11"),
             [COPIED],
-            id="restored-beside-its-original",
+            id="restored-while-its-original-runs",
         ),
         pytest.param(
             replace(EDITED, address="10.10.0.33", in_container=True),
@@ -155,22 +155,22 @@ UNREADABLE = [
             replace(BASE, recorded=RECORDED.replace("demo", "other")),
             [
                 "block this node is in cluster other, and the spec says demo",
-                "fix put cluster: other back into /etc/nodeagent/node.yaml",
+                "fix restore `cluster: other` in /etc/nodeagent/node.yaml",
             ],
             id="spec-of-another-cluster",
         ),
         pytest.param(
-            replace(BASE, recorded=recorded(datacenter="nyc3"), is_formed=True),
+            replace(BASE, recorded=recorded(datacenter="nyc3"), has_joined_swarm=True),
             [
                 "block this node is in datacenter nyc3, and the spec says dc1",
-                "fix put datacenter: nyc3 back into /etc/nodeagent/node.yaml",
+                "fix restore `datacenter: nyc3` in /etc/nodeagent/node.yaml",
             ],
             id="spec-of-another-datacenter",
         ),
         pytest.param(
             replace(BASE, recorded=recorded(domain="consull")),
             WRITE,
-            id="domain-mended-before-it-was-in-any-cluster",
+            id="domain-fixed-before-it-was-in-any-cluster",
         ),
         pytest.param(
             replace(BASE, recorded=RECORDED.replace('"on"', '"off"')),
@@ -178,7 +178,7 @@ UNREADABLE = [
                 "block security was off when this node was created, and the spec says on: a "
                 "running "
                 "cluster cannot be switched",
-                "fix put it back in /etc/nodeagent/node.yaml, or create a new cluster",
+                "fix restore the old setting in /etc/nodeagent/node.yaml, or create a new cluster",
             ],
             id="security-switched-on",
         ),
@@ -188,7 +188,7 @@ UNREADABLE = [
                 "block security was off when this node was created, and the spec says on: a "
                 "running "
                 "cluster cannot be switched",
-                "fix put it back in /etc/nodeagent/node.yaml, or create a new cluster",
+                "fix restore the old setting in /etc/nodeagent/node.yaml, or create a new cluster",
             ],
             id="made-before-there-was-a-choice",
         ),

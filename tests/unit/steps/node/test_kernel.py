@@ -22,7 +22,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec, dump, parse
 from nodeagent.steps.node import identity, kernel
 from nodeagent.steps.node.kernel import (
-    ASKED,
+    ACCOUNTING_PARAMETERS,
     CGROUP,
     DROP_IN,
     MEMORY_V1,
@@ -43,7 +43,7 @@ UNIT = Unit("loaded", "inactive", "", "static")
 HAS_RUN = replace(UNIT, active="active", result="success")
 PLAIN = "\tlinux /boot/vmlinuz root=/dev/vda1 ro quiet\n"
 MENU = f"set timeout=0\nmenuentry 'Debian' {{\n{PLAIN}\tinitrd /boot/initrd.img\n}}\n"
-MENU_ASKS = MENU.replace("quiet", f"{ASKED} quiet")
+MENU_ASKS = MENU.replace("quiet", f"{ACCOUNTING_PARAMETERS} quiet")
 DEBIAN_13 = "CONFIG_MEMCG=y\n# CONFIG_MEMCG_V1 is not set\n"
 DEBIAN_11 = "CONFIG_MEMCG=y\nCONFIG_MEMCG_SWAP=y\n"
 
@@ -63,7 +63,7 @@ GONE = KernelState(
 )
 WRITTEN = replace(GONE, drop_in=DROP_IN)
 READY = replace(WRITTEN, grub_config=MENU_ASKS, grub_unit=HAS_RUN)
-RECORDED = replace(READY, rebooted_in="boot-1")
+RECORDED = replace(READY, reboot_boot_id="boot-1")
 V1 = replace(GONE, cgroup="v1", config=DEBIAN_11, release="5.10.0-30-amd64")
 # Ubuntu 18.04 and 20.04: memory is on by default, swap is not.
 OLD = replace(V1, memory=True, release="5.4.0-150-generic", command_line="root=/dev/vda1 ro")
@@ -99,7 +99,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
         pytest.param(
             SPEC,
-            replace(READY, memory=True, swap=True, rebooted_in="boot-0"),
+            replace(READY, memory=True, swap=True, reboot_boot_id="boot-0"),
             ["done memory and swap accounting on (cgroup v2)"],
             id="on-after-our-reboot",
         ),
@@ -131,12 +131,12 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
         pytest.param(
             SPEC,
-            replace(READY, is_in_cloud_init=True),
+            replace(READY, is_cloud_init_running=True),
             ["wait cloud-init to end, before the reboot that turns it on"],
             id="first-boot-still-runs",
         ),
         pytest.param(
-            SPEC, replace(GONE, is_in_cloud_init=True), WRITE, id="grub-need-not-wait-for-that"
+            SPEC, replace(GONE, is_cloud_init_running=True), WRITE, id="grub-need-not-wait-for-that"
         ),
         pytest.param(SPEC, V1, WRITE, id="v1-disabled"),
         pytest.param(SPEC, replace(V1, cgroup="hybrid"), WRITE, id="hybrid-disabled"),
@@ -149,7 +149,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
         pytest.param(
             SPEC,
-            replace(GONE, command_line=f"cgroup_disable=cpu,memory {ASKED}"),
+            replace(GONE, command_line=f"cgroup_disable=cpu,memory {ACCOUNTING_PARAMETERS}"),
             WRITE,
             id="asked-and-disabled-in-a-list",
         ),
@@ -171,20 +171,20 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         pytest.param(NEVER, READY, [f"{LEFT_TO_YOU}leaves to you"], id="never-leaves-it-pending"),
         pytest.param(
             NEVER,
-            replace(READY, is_in_cloud_init=True),
+            replace(READY, is_cloud_init_running=True),
             [f"{LEFT_TO_YOU}leaves to you"],
             id="never-waits-for-nothing",
         ),
         pytest.param(
             NEVER,
-            replace(READY, command_line=f"quiet {ASKED}"),
-            [f"{CANNOT}the kernel was started with {ASKED}"],
+            replace(READY, command_line=f"quiet {ACCOUNTING_PARAMETERS}"),
+            [f"{CANNOT}the kernel was started with {ACCOUNTING_PARAMETERS}"],
             id="never-and-the-owner-rebooted-in-vain",
         ),
         # tried
         pytest.param(
             SPEC,
-            replace(RECORDED, boot_id="boot-2", command_line=f"quiet {ASKED}"),
+            replace(RECORDED, boot_id="boot-2", command_line=f"quiet {ACCOUNTING_PARAMETERS}"),
             [TRIED],
             id="still-off",
         ),
@@ -199,8 +199,8 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
         pytest.param(
             SPEC,
-            replace(READY, command_line=f"quiet {ASKED}"),
-            [f"{CANNOT}the kernel was started with {ASKED}"],
+            replace(READY, command_line=f"quiet {ACCOUNTING_PARAMETERS}"),
+            [f"{CANNOT}the kernel was started with {ACCOUNTING_PARAMETERS}"],
             id="power-cut-did-the-reboot-and-still-off",
         ),
         # cannot be had
@@ -237,7 +237,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         pytest.param(
             SPEC,
             replace(GONE, has_grub=False, grub_config=""),
-            [f"{CANNOT}there is no GRUB here to start the kernel with {ASKED}"],
+            [f"{CANNOT}there is no GRUB here to start the kernel with {ACCOUNTING_PARAMETERS}"],
             id="no-grub",
         ),
         pytest.param(
@@ -278,13 +278,13 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
             SPEC,
             replace(OLD, release="5.10.0-30-amd64"),
             [f"{NO_SWAP.replace('v2', 'v1')}kernel 5.10.0-30-amd64 has no switch for it"],
-            id="5.10-has-it-on-unless-told-so",
+            id="5.10-has-it-on-unless-turned-off",
         ),
         pytest.param(
             SPEC,
             replace(OLD, release="5.10.0-30-amd64", command_line="swapaccount=0"),
             WRITE,
-            id="5.10-told-so",
+            id="5.10-turned-off",
         ),
         pytest.param(
             SPEC,
@@ -302,7 +302,9 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
         pytest.param(
             SPEC,
-            replace(OLD, boot_id="boot-2", command_line=ASKED, rebooted_in="boot-1"),
+            replace(
+                OLD, boot_id="boot-2", command_line=ACCOUNTING_PARAMETERS, reboot_boot_id="boot-1"
+            ),
             [TRIED.replace("memory accounting", "swap accounting").replace("v2", "v1")],
             id="swap-still-off",
         ),
@@ -332,7 +334,7 @@ def test_the_spec(text: str, memory_accounting: bool, reboot: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
         pytest.param(
             "{memory_accounting: 'false'}",
@@ -352,8 +354,8 @@ def test_the_spec(text: str, memory_accounting: bool, reboot: str) -> None:
         pytest.param("{reboot: always}", "allowed: once or never", id="reboot-always"),
     ],
 )
-def test_a_mistake_in_the_spec(text: str, sentence: str) -> None:
-    with pytest.raises(SpecError, match=re.escape(sentence)):
+def test_a_mistake_in_the_spec(text: str, message: str) -> None:
+    with pytest.raises(SpecError, match=re.escape(message)):
         make_spec(kernel=text)
 
 
@@ -413,10 +415,12 @@ class Droplet(Machine):
         self.boot()
 
     def update_grub(self) -> None:
-        words = self.own
+        parameters = self.own
         if paths.GRUB_DROP_IN in self.files.texts:
-            words = f"{words.replace('cgroup_disable=memory', '')} {ASKED}"
-        self.files.texts[paths.GRUB_CONFIG] = MENU.replace("quiet", words)
+            parameters = (
+                f"{parameters.replace('cgroup_disable=memory', '')} {ACCOUNTING_PARAMETERS}"
+            )
+        self.files.texts[paths.GRUB_CONFIG] = MENU.replace("quiet", parameters)
 
     def boot(self) -> None:
         super().boot()
@@ -467,11 +471,11 @@ class Droplet(Machine):
 
 
 ALL_ON = "memory and swap accounting on (cgroup v2)"
-TRIED_SENTENCE = TRIED.removeprefix("done ")
+TRIED_MESSAGE = TRIED.removeprefix("done ")
 
 
 @pytest.mark.parametrize(
-    ("machine", "reboots", "sentence"),
+    ("machine", "reboots", "message"),
     [
         pytest.param(lambda: Droplet(lambda _: (True, True)), 0, ALL_ON, id="stock"),
         pytest.param(lambda: Droplet(debian_13), 1, ALL_ON, id="disabled"),
@@ -481,9 +485,9 @@ TRIED_SENTENCE = TRIED.removeprefix("done ")
         pytest.param(
             lambda: Droplet(ubuntu_20, "v1"), 1, ALL_ON.replace("v2", "v1"), id="old-kernel-v1"
         ),
-        pytest.param(lambda: Droplet(never_on), 1, TRIED_SENTENCE, id="never-on"),
+        pytest.param(lambda: Droplet(never_on), 1, TRIED_MESSAGE, id="never-on"),
         pytest.param(
-            lambda: Droplet(debian_13, boots_grub=False), 1, TRIED_SENTENCE, id="external-kernel"
+            lambda: Droplet(debian_13, boots_grub=False), 1, TRIED_MESSAGE, id="external-kernel"
         ),
         pytest.param(
             lambda: Droplet(never_on, "v1"),
@@ -495,15 +499,15 @@ TRIED_SENTENCE = TRIED.removeprefix("done ")
     ],
 )
 def test_a_machine_ends_right_after_at_most_one_reboot(
-    machine: Callable[[], Droplet], reboots: int, sentence: str
+    machine: Callable[[], Droplet], reboots: int, message: str
 ) -> None:
     droplet = machine()
-    assert droplet.converge().message == sentence
+    assert droplet.converge().message == message
     assert len(droplet.reboots_asked_in) == reboots
     for _ in range(3):  # and whoever reboots it later, nothing more is done
         droplet.reboot()
         before = dict(droplet.files.texts)
-        assert droplet.cycle().message == sentence
+        assert droplet.cycle().message == message
         assert droplet.files.texts == before
     assert len(droplet.reboots_asked_in) == reboots
 
@@ -530,15 +534,15 @@ def killer(after: int, *, in_the_middle: bool) -> Callable[[Change, Host], None]
 @pytest.mark.parametrize("in_the_middle", [False, True])
 @pytest.mark.parametrize("after", range(4))
 @pytest.mark.parametrize(
-    ("machine", "sentence"),
+    ("machine", "message"),
     [
         pytest.param(lambda: Droplet(debian_13), ALL_ON, id="can"),
         pytest.param(lambda: Droplet(never_on), "", id="cannot"),
-        pytest.param(lambda: Droplet(debian_13, boots_grub=False), TRIED_SENTENCE, id="external"),
+        pytest.param(lambda: Droplet(debian_13, boots_grub=False), TRIED_MESSAGE, id="external"),
     ],
 )
 def test_killed_at_any_change_there_is_one_reboot_at_most(
-    machine: Callable[[], Droplet], sentence: str, after: int, in_the_middle: bool, death: str
+    machine: Callable[[], Droplet], message: str, after: int, in_the_middle: bool, death: str
 ) -> None:
     droplet = machine()
     droplet.cycle(OFF)  # identity has made its change
@@ -549,7 +553,7 @@ def test_killed_at_any_change_there_is_one_reboot_at_most(
     result = droplet.converge()
     # In one boot it may be asked for twice, which is one reboot to systemd.
     assert len(set(droplet.reboots_asked_in)) <= 1
-    assert sentence in result.message
+    assert message in result.message
     assert result.message == ALL_ON or "cannot be turned on" in result.message
 
 
@@ -631,15 +635,15 @@ def test_a_reboot_left_to_the_owner_turns_it_on() -> None:
     assert droplet.reboots_asked_in == []
 
 
-def test_a_node_of_a_classic_swarm_reboots_when_it_is_its_turn() -> None:
+def test_a_node_of_a_classic_swarm_reboots_under_the_restart_lock() -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[paths.SWARM_MODE] = "classic\n"
     assert droplet.converge().message.endswith("until the reboot that turns it on")
     assert droplet.reboots_asked_in == []
 
 
-def test_a_member_of_a_swarm_reboots_when_it_is_its_turn() -> None:
-    assert plan_lines(kernel.diff(SPEC, replace(RECORDED, is_member=True))) == [
+def test_a_member_of_a_swarm_reboots_under_the_restart_lock() -> None:
+    assert plan_lines(kernel.diff(SPEC, replace(RECORDED, is_swarm_member=True))) == [
         "done memory accounting is off (cgroup v2) until the reboot that turns it on"
     ]
 
@@ -650,7 +654,7 @@ def test_what_was_put_into_grub_is_taken_out_again_whenever_it_dies() -> None:
         droplet.converge()
         droplet.reboot()
         before = droplet.files.texts[paths.GRUB_CONFIG]
-        assert ASKED in before
+        assert ACCOUNTING_PARAMETERS in before
         with contextlib.suppress(Killed):
             undone(droplet, changes_before_death)
         droplet.lose_power()
@@ -672,10 +676,10 @@ def undone(droplet: Droplet, die_after: int = 99) -> StepResult:
     return run_cycle(SPEC, droplet.host, steps, lambda _: None, apply).results[0]
 
 
-@pytest.mark.parametrize("mark", kernel.CONTAINER_MARKS)
-def test_a_container_is_known_by_its_mark(mark: str) -> None:
+@pytest.mark.parametrize("marker", kernel.CONTAINER_MARKS)
+def test_a_container_is_known_by_its_marker_file(marker: str) -> None:
     droplet = Droplet(debian_13)
-    droplet.files.texts[Path(mark)] = ""
+    droplet.files.texts[Path(marker)] = ""
     assert droplet.cycle().message.endswith("a container has its host's kernel")
     assert not droplet.files.exists(paths.GRUB_DROP_IN)
 
@@ -694,24 +698,54 @@ def test_a_machine_that_grub_does_not_boot_is_left_alone(missing: Path) -> None:
 @pytest.mark.parametrize(
     ("linux", "default", "booted"),
     [
-        pytest.param("", "quiet", f"{ASKED} quiet", id="debian"),
-        pytest.param("", "", ASKED, id="empty"),
-        pytest.param("console=ttyS0", "quiet", f"console=ttyS0 {ASKED} quiet", id="cloud-image"),
-        pytest.param("cgroup_disable=memory", "", ASKED, id="disabled"),
-        pytest.param("", "a cgroup_disable=memory b", f"{ASKED} a b", id="disabled-in-default"),
+        pytest.param("", "quiet", f"{ACCOUNTING_PARAMETERS} quiet", id="debian"),
+        pytest.param("", "", ACCOUNTING_PARAMETERS, id="empty"),
         pytest.param(
-            "cgroup_disable=cpu,memory", "", f"cgroup_disable=cpu, {ASKED}", id="in-a-list"
+            "console=ttyS0",
+            "quiet",
+            f"console=ttyS0 {ACCOUNTING_PARAMETERS} quiet",
+            id="cloud-image",
+        ),
+        pytest.param("cgroup_disable=memory", "", ACCOUNTING_PARAMETERS, id="disabled"),
+        pytest.param(
+            "",
+            "a cgroup_disable=memory b",
+            f"{ACCOUNTING_PARAMETERS} a b",
+            id="disabled-in-default",
         ),
         pytest.param(
-            "cgroup_disable=memory,cpu", "", f"cgroup_disable=,cpu {ASKED}", id="first-in-a-list"
+            "cgroup_disable=cpu,memory",
+            "",
+            f"cgroup_disable=cpu, {ACCOUNTING_PARAMETERS}",
+            id="in-a-list",
         ),
         pytest.param(
-            "cgroup_disable=memory x cgroup_disable=memory", "", f"x {ASKED}", id="disabled-twice"
+            "cgroup_disable=memory,cpu",
+            "",
+            f"cgroup_disable=,cpu {ACCOUNTING_PARAMETERS}",
+            id="first-in-a-list",
         ),
-        pytest.param("swapaccount=0 x=1", "swapaccount=0", f"x=1 {ASKED}", id="swap-off"),
-        pytest.param("swapaccount=1", "", f"swapaccount=1 {ASKED}", id="asked-before"),
-        pytest.param("cgroup_disable=pressure", "", f"cgroup_disable=pressure {ASKED}", id="other"),
-        pytest.param('a="b c" $x \\d', "", f'a="b c" $x \\d {ASKED}', id="quotes-stay"),
+        pytest.param(
+            "cgroup_disable=memory x cgroup_disable=memory",
+            "",
+            f"x {ACCOUNTING_PARAMETERS}",
+            id="disabled-twice",
+        ),
+        pytest.param(
+            "swapaccount=0 x=1", "swapaccount=0", f"x=1 {ACCOUNTING_PARAMETERS}", id="swap-off"
+        ),
+        pytest.param(
+            "swapaccount=1", "", f"swapaccount=1 {ACCOUNTING_PARAMETERS}", id="asked-before"
+        ),
+        pytest.param(
+            "cgroup_disable=pressure",
+            "",
+            f"cgroup_disable=pressure {ACCOUNTING_PARAMETERS}",
+            id="other",
+        ),
+        pytest.param(
+            'a="b c" $x \\d', "", f'a="b c" $x \\d {ACCOUNTING_PARAMETERS}', id="quotes-stay"
+        ),
     ],
 )
 def test_the_drop_in(linux: str, default: str, booted: str, tmp_path: Path) -> None:
@@ -729,4 +763,4 @@ def test_the_drop_in(linux: str, default: str, booted: str, tmp_path: Path) -> N
         check=True,
     )
     assert read.stdout.split() == booted.split()
-    assert kernel._asks_for_accounting(read.stdout)
+    assert kernel._enables_accounting(read.stdout)

@@ -10,7 +10,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Rule, Unit
 from nodeagent.steps.node import metadata_block
-from nodeagent.steps.node.metadata_block import ROUTING_RULES, GuardState
+from nodeagent.steps.node.metadata_block import ROUTING_RULES, MetadataBlockState
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import FakeNetwork, Machine, World, make_spec
 
@@ -20,9 +20,9 @@ LOCAL = Rule(0, frozenset(), "lookup local")
 MAIN = Rule(32766, frozenset(), "lookup main")
 
 UP = Unit("loaded", "active", "run-1", "enabled", "success")
-BASE = GuardState(unit=UP, rules=(LOCAL, *ROUTING_RULES, MAIN))
+BASE = MetadataBlockState(unit=UP, rules=(LOCAL, *ROUTING_RULES, MAIN))
 DONE = ["done containers cannot reach the metadata service"]
-AGAIN = ["do restart nodeagent-guard.service: one of its rules is gone"]
+RESTART = ["do restart nodeagent-guard.service: one of its rules is gone"]
 WHY = ("RTNETLINK answers: Operation not supported",)
 FAILS = [
     "block nodeagent-guard.service fails: RTNETLINK answers: Operation not supported",
@@ -39,7 +39,7 @@ FAILS = [
                 BASE, rules=(LOCAL, *ROUTING_RULES, Rule(5210, frozenset(), "lookup 52"), MAIN)
             ),
             DONE,
-            id="rules-of-others-beside-it",
+            id="rules-of-others-as-well",
         ),
         pytest.param(
             replace(BASE, unit=Unit("not-found", "inactive")),
@@ -55,12 +55,14 @@ FAILS = [
             id="masked",
         ),
         pytest.param(
-            GuardState(unit=Unit("loaded", "inactive", "", "disabled"), rules=(LOCAL, MAIN)),
+            MetadataBlockState(
+                unit=Unit("loaded", "inactive", "", "disabled"), rules=(LOCAL, MAIN)
+            ),
             ["do enable nodeagent-guard.service"],
             id="first-boot",
         ),
         pytest.param(
-            GuardState(unit=Unit("loaded", "inactive", "", "enabled"), rules=(LOCAL, MAIN)),
+            MetadataBlockState(unit=Unit("loaded", "inactive", "", "enabled"), rules=(LOCAL, MAIN)),
             ["do start nodeagent-guard.service"],
             id="killed-before-start",
         ),
@@ -92,20 +94,20 @@ FAILS = [
         pytest.param(
             replace(BASE, unit=replace(UP, active="failed")),
             ["block nodeagent-guard.service fails", "fix journalctl -u nodeagent-guard.service"],
-            id="failed-without-a-word",
+            id="failed-without-a-log-line",
         ),
-        pytest.param(replace(BASE, rules=(LOCAL, MAIN)), AGAIN, id="both-rules-removed"),
+        pytest.param(replace(BASE, rules=(LOCAL, MAIN)), RESTART, id="both-rules-removed"),
         pytest.param(
             replace(BASE, rules=(LOCAL, FOR_THE_HOST, FOR_CONTAINERS, MAIN)),
-            AGAIN,
+            RESTART,
             id="of-a-release-that-knew-one-address",
         ),
         pytest.param(
-            replace(BASE, rules=(LOCAL, FOR_THE_HOST, *ELSEWHERE, MAIN)), AGAIN, id="open-again"
+            replace(BASE, rules=(LOCAL, FOR_THE_HOST, *ELSEWHERE, MAIN)), RESTART, id="open-again"
         ),
         pytest.param(
             replace(BASE, rules=(LOCAL, FOR_CONTAINERS, *ELSEWHERE, MAIN)),
-            AGAIN,
+            RESTART,
             id="host-shut-out-too",
         ),
         pytest.param(
@@ -113,7 +115,7 @@ FAILS = [
                 BASE,
                 rules=(LOCAL, FOR_THE_HOST, replace(FOR_CONTAINERS, priority=99), *ELSEWHERE, MAIN),
             ),
-            AGAIN,
+            RESTART,
             id="in-the-wrong-order",
         ),
         pytest.param(
@@ -125,12 +127,12 @@ FAILS = [
                     *ELSEWHERE,
                 ),
             ),
-            AGAIN,
+            RESTART,
             id="narrowed-to-one-container",
         ),
     ],
 )
-def test_plan(state: GuardState, plan: list[str]) -> None:
+def test_plan(state: MetadataBlockState, plan: list[str]) -> None:
     assert plan_lines(metadata_block.diff(SPEC, state)) == plan
 
 
@@ -149,7 +151,7 @@ def converge(machine: Machine) -> list[str]:
 ENABLED, STARTED = (f"do {verb} nodeagent-guard.service" for verb in ("enable", "start"))
 
 
-def test_a_fresh_machine_is_guarded_for_good() -> None:
+def test_a_fresh_machine_blocks_the_metadata_service_for_good() -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     assert converge(machine) == [ENABLED, STARTED, *DONE]
     machine.lose_power()
@@ -159,11 +161,11 @@ def test_a_fresh_machine_is_guarded_for_good() -> None:
 
 
 @pytest.mark.parametrize("left", [(), (FOR_THE_HOST,), (FOR_CONTAINERS,)])
-def test_what_somebody_removed_is_put_back(left: tuple[Rule, ...]) -> None:
+def test_what_somebody_removed_is_restored(left: tuple[Rule, ...]) -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     converge(machine)
     machine.network.guard_rules = left
-    assert converge(machine) == [*AGAIN, *DONE]
+    assert converge(machine) == [*RESTART, *DONE]
     assert set(ROUTING_RULES) <= set(machine.network.rules())
 
 
@@ -177,10 +179,10 @@ def test_a_unit_that_fails_says_why() -> None:
 
 class NoNetwork(FakeNetwork):
     def rules(self) -> tuple[Rule, ...]:
-        raise AssertionError("nobody asked for the guard")
+        raise AssertionError("nobody asked for the metadata block")
 
 
-def test_without_security_nothing_is_even_looked_at() -> None:
+def test_without_security_nothing_is_even_observed() -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     host = replace(machine.host, network=NoNetwork(machine))
     spec = make_spec(security="off")

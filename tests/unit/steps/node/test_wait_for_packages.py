@@ -20,7 +20,7 @@ BLOCKS = "block apt has not finished installing this machine's packages"
 @pytest.mark.parametrize(
     ("files", "is_held", "plan"),
     [
-        pytest.param((), False, "done looked", id="nothing-is-pending"),
+        pytest.param((), False, "done observed", id="nothing-is-pending"),
         pytest.param((PENDING,), True, WAITS, id="apt-is-at-work"),
         pytest.param((PENDING, BOOTING), False, WAITS, id="after-a-power-cut"),
         pytest.param((PENDING, BOOTING, paths.CLOUD_INIT_RESULT), False, BLOCKS, id="apt-failed"),
@@ -32,7 +32,7 @@ def test_a_step_after_packages(files: tuple[Path, ...], is_held: bool, plan: str
     machine.files.texts.update(dict.fromkeys(files, ""))
     if is_held:
         machine.files.held.add(PENDING)
-    step = after_packages(Step("engine", (), lambda *_: "looked", lambda _, state: done(state)))
+    step = after_packages(Step("engine", (), lambda *_: "observed", lambda _, state: done(state)))
     line, *_fix = plan_lines(step.diff(machine.spec, step.observe(machine.spec, machine.host)))
     assert line.startswith(plan)
 
@@ -44,7 +44,9 @@ def half_there(*_: object) -> str:
 @pytest.mark.parametrize(
     ("observe", "is_held", "plan"),
     [
-        pytest.param(lambda *_: "looked", False, "done looked", id="apt-failed-on-a-working-node"),
+        pytest.param(
+            lambda *_: "observed", False, "done observed", id="apt-failed-on-a-working-node"
+        ),
         pytest.param(half_there, False, BLOCKS, id="apt-failed-half-way"),
         pytest.param(half_there, True, WAITS, id="apt-is-at-work"),
     ],
