@@ -1,8 +1,9 @@
-"""Servers give new machines the program and Consul's image, and other nodes the sealed backups.
+"""Serves the program and Consul's image to new machines, and encrypted backups to other nodes.
 
-So nothing has to be hosted elsewhere for a cluster, and no server is special. The files go over
-plain HTTP to whoever asks: user-data names both by their SHA-256, and a machine takes nothing else.
-`machine/adapters/file_server.py` answers; this module says where it listens and which files it has.
+Every server does so, so a cluster needs no other hosting, and no server is special. The files are
+sent over plain HTTP to any client: user-data names them by their SHA-256, and a machine accepts
+nothing else. `machine/adapters/file_server.py` is the HTTP server; this module decides where it
+listens and which files it has.
 """
 
 from __future__ import annotations
@@ -15,42 +16,44 @@ from pathlib import Path
 from typing import Protocol
 
 from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.backups import retention
 from nodeagent.machine.protocols import Files
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import identity
 
 log = logging.getLogger(__name__)
 
 
-class Listens(Protocol):
-    """What answers other machines, at one address at a time."""
+class FileListener(Protocol):
+    """An HTTP server for files, which listens on one address at a time."""
 
     def listen(self, address: str, port: int) -> None:
-        """Answer there and nowhere else; with an empty address, nowhere. Raises HostError."""
+        """Listen on this address only; an empty one stops listening. Raises HostError."""
 
 
-def places(files: Files, sha256: str) -> tuple[Path, ...]:
-    """Return where the file with this digest can be, if this node has it to give."""
+def artifact_paths(files: Files, sha256: str) -> tuple[Path, ...]:
+    """Return the paths at which this node may have the file with this SHA-256."""
     backups = []
     with contextlib.suppress(HostError):
         names = files.names(paths.BACKUPS)
         backups = [
-            paths.BACKUPS / name for name in names if name.endswith(retention.ending(sha256))
+            paths.BACKUPS / name for name in names if name.endswith(retention.name_suffix(sha256))
         ]
     return paths.release(sha256), paths.IMAGES / sha256, paths.RESTORE_FILES / sha256, *backups
 
 
 @dataclass
 class ArtifactServer:
-    """Has a server of the cluster give files at its cluster address; a worker gives none."""
+    """Serves files on a server's cluster address. A worker serves none."""
 
     files: Files
-    make_server: Callable[[], Listens]  # called on servers alone: it takes memory
-    server: Listens | None = None
+    make_server: Callable[[], FileListener]  # called only on servers, to save memory
+    server: FileListener | None = None
 
-    def settle(self) -> None:
-        """Listen where this node has its address now; a failure is tried again at the next call."""
+    def after_round(self, _spec: NodeSpec, _cycle: Cycle) -> None:
+        """Listen on this node's present address. A failure is retried after the next round."""
         address = self._server_address()
         if self.server is None:
             if not address:
@@ -62,7 +65,7 @@ class ArtifactServer:
             log.debug("%s", error)
 
     def _server_address(self) -> str:
-        """Return this node's address in its cluster; "" if it is no server there."""
+        """Return this node's cluster address; "" if it is not a server."""
         try:
             record = identity.Record.parse(self.files.read(paths.IDENTITY) or "{}")
         except (HostError, ValueError, TypeError, KeyError):

@@ -18,15 +18,17 @@ from nodeagent.machine import records
 
 if TYPE_CHECKING:
     from nodeagent.features.backups.contents import Backup
-    from nodeagent.features.backups.job import Keeper
+    from nodeagent.features.backups.job import BackupJob
     from nodeagent.features.backups.restore_source import Source
 
-PATIENCE_S = 600.0  # for which --now waits for other work on the backups
-AGAIN_S = 0.2
+NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
+RETRY_S = 0.2
 
 
 def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "backup", run, example="sudo nodeagent backup --bring-back secret/db")
+    parser = add_verb(
+        verbs, "backup", run, example="sudo nodeagent backup --restore-object secret/db"
+    )
     about = "a backup, by its path or its name in the list; alone, say what is in it"
     parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
     actions = parser.add_mutually_exclusive_group()
@@ -35,7 +37,10 @@ def add_to(verbs: Any) -> None:
         "create a service, secret, config or network again that has been removed; from FILE, or "
         "from the newest backup that has it"
     )
-    actions.add_argument("--bring-back", metavar="KIND/NAME", help=about)
+    restore_object = actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
+    # A hidden alias, which can be abbreviated like any option. With `add_argument`, argparse would
+    # name it in error messages even if its help is suppressed.
+    parser._option_string_actions["--bring-back"] = restore_object
     about = "write the files of backups.before to this directory; from FILE, or the newest backup"
     actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)
     actions.add_argument("--json", action="store_true", help="the list as JSON")
@@ -47,115 +52,120 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0; raises UsageError where the options do not go together."""
     if arguments.file is not None and (arguments.now or arguments.json):
         raise UsageError("--now and --json take no FILE: leave it out")
-    if arguments.bring_back is not None:
-        _bring_back(arguments)
+    if arguments.restore_object is not None:
+        _restore_object(arguments)
     elif arguments.file is not None or arguments.unpack is not None:
-        _show(arguments)
+        _show_backup(arguments)
     elif arguments.now:
         _take_now()
     else:
-        _list(is_json=arguments.json)
+        _print_list(is_json=arguments.json)
     return Exit.OK
 
 
-def this_keeper() -> Keeper:
-    """Return this node's, with the spec as the agent has it."""
+def local_backup_job() -> BackupJob:
+    """Return this node's backup job, with the spec as the agent resolves it."""
     need_root("backup")
-    from nodeagent.features.backups.job import Keeper
+    from nodeagent.features.backups.job import BackupJob
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.protocols import without_sd_notify
     from nodeagent.steps.node import node_spec
 
     host = without_sd_notify(local_host())
-    return Keeper(node_spec.load(host), host, LocalBackupTools())
+    return BackupJob(node_spec.load(host), host, LocalBackupTools())
 
 
 def _take_now() -> None:
+    """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
     from nodeagent.features.backups import retention
+    from nodeagent.machine import polling
 
-    keeper = this_keeper()
-    files, clock = keeper.host.files, keeper.host.clock
-    if not keeper.spec.is_server:
+    job = local_backup_job()
+    if not job.spec.is_server:
         raise RefusedError("only servers take backups: run it on one")
-    deadline = clock.monotonic() + PATIENCE_S
-    while clock.monotonic() < deadline:
-        with files.try_lock(paths.BACKUP_LOCK) as is_ours:
-            taken = keeper.take() if is_ours else None
+    for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
+        with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
+            taken = job.take() if is_ours else None
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
-                failures = keeper.send().failures
-                for command in failures.keys() & {retention.BEFORE, retention.SEND}:
-                    raise HostError("run", command, failures[command].words)
+                failures = job.send().failures
+                for command in failures.keys() & {retention.BEFORE_COMMAND, retention.SEND_COMMAND}:
+                    raise HostError("run", command, failures[command].error)
                 return
-        clock.wait(AGAIN_S)
     raise HostError("take", "a backup", "a server is still at work on another one")
 
 
-def _list(*, is_json: bool) -> None:
+def _print_list(*, is_json: bool) -> None:
     from nodeagent.features.backups import listing
 
-    listed = listing.read(this_keeper())
+    listed = listing.read(local_backup_job())
     if is_json:
         print(json.dumps({"schema_version": 1, **records.to_json(listed)}, indent=2))
     else:
-        say(listing.lines(listed))
+        _print_wrapped(listing.lines(listed))
 
 
-def _show(arguments: argparse.Namespace) -> None:
+def _show_backup(arguments: argparse.Namespace) -> None:
+    """Print what is in a backup, and with --unpack write its files to a directory."""
     from nodeagent.features.backups import contents
 
-    backup = _open(arguments, _paths(arguments)[0])
-    say(contents.describe(backup))
+    backup = _open_backup(arguments, _candidate_paths(arguments)[0])
+    _print_wrapped(contents.describe(backup))
     if arguments.unpack is not None:
         if not backup.files:
             raise RefusedError(
                 "it has no files of yours: they come from backups.before in the spec"
             )
-        _open(arguments, _paths(arguments)[0], into=arguments.unpack)  # now that it is known whole
+        # It is unpacked in a second pass, now that it is known to be intact.
+        _open_backup(arguments, _candidate_paths(arguments)[0], into=arguments.unpack)
         print(f"the files are in {arguments.unpack}")
 
 
-def _bring_back(arguments: argparse.Namespace) -> None:
+def _restore_object(arguments: argparse.Namespace) -> None:
     from nodeagent.features.backups import contents, restore_object
 
-    kind, _, name = arguments.bring_back.partition("/")
-    if kind not in contents.KINDS or not name:
-        kinds = ", ".join(contents.KINDS)
-        raise UsageError(f"--bring-back needs KIND/NAME, such as secret/db; the kinds: {kinds}")
-    keeper = this_keeper()
-    if not keeper.spec.is_server:
+    kind, _, name = arguments.restore_object.partition("/")
+    if kind not in contents.OBJECT_KINDS or not name:
+        kinds = ", ".join(contents.OBJECT_KINDS)
+        raise UsageError(f"--restore-object needs KIND/NAME, such as secret/db; the kinds: {kinds}")
+    job = local_backup_job()
+    if not job.spec.is_server:
         raise RefusedError("only a server can change the Swarm: run it on one")
-    for backup in _each_whole(arguments):
+    for backup in _readable_backups(arguments):
         if name in backup.named(kind) or arguments.file is not None:
-            restore_object.bring_back(kind, name, backup, keeper.tools, print)
+            restore_object.bring_back(kind, name, backup, job.tools, print)
             return
     raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
 
 
-def _each_whole(arguments: argparse.Namespace) -> Iterator[Backup]:
-    """Yield the backup that is named, or else this node's that can be opened, the newest first."""
-    for path in _paths(arguments):
+def _readable_backups(arguments: argparse.Namespace) -> Iterator[Backup]:
+    """Yield the backup FILE, or else those of this node that can be opened, the newest first."""
+    for path in _candidate_paths(arguments):
         with contextlib.suppress(*(() if arguments.file else (RefusedError,))):
-            yield _open(arguments, path)
+            yield _open_backup(arguments, path)
 
 
-def _paths(arguments: argparse.Namespace) -> list[Path]:
+def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
+    """Return the path of FILE, or else those of this node's backups, the newest first."""
     from nodeagent.features.backups import retention
     from nodeagent.machine.adapters.files import LocalFiles
 
     files = LocalFiles()
     if arguments.file is not None:
-        is_of_list = retention.taken_at(str(arguments.file)) and not files.exists(arguments.file)
-        return [paths.BACKUPS / arguments.file if is_of_list else arguments.file]
+        is_listed_name = retention.taken_at(str(arguments.file)) and not files.exists(
+            arguments.file
+        )
+        return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
     need_root("backup")
-    names = retention.backups_among(files.names(paths.BACKUPS))
+    names = retention.backup_names(files.names(paths.BACKUPS))
     if not names:
         raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
     return [paths.BACKUPS / name for name in reversed(names)]
 
 
-def _open(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
+def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
+    """Open a backup with the keys of --secrets, or else with this server's own."""
     from nodeagent.features.backups import contents
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.files import LocalFiles
@@ -173,7 +183,7 @@ def _open(arguments: argparse.Namespace, path: Path, into: Path | None = None) -
 
 
 def open_source(path: Path, cluster: str, secrets_file: Path | None) -> Source:
-    """Open the backup that a cluster is to be restored from, and say on stderr what is in it."""
+    """Open the backup that a cluster is to be restored from, and describe it on stderr."""
     from nodeagent.features.backups import contents, restore_source
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.files import LocalFiles
@@ -185,17 +195,15 @@ def open_source(path: Path, cluster: str, secrets_file: Path | None) -> Source:
     opened = restore_source.open_here(
         path, cluster, secrets_file, LocalBackupTools(), files, LocalPki()
     )
-    say(contents.describe(opened.backup), sys.stderr)
+    _print_wrapped(contents.describe(opened.backup), sys.stderr)
     return opened
 
 
-def say(sentences: Iterable[str], file: TextIO | None = None) -> None:
-    """Print each in lines that fit the terminal."""
+def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
+    """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
     from nodeagent.agent.status import columns, paragraph
     from nodeagent.machine.terminal_text import one_line
 
-    for sentence in sentences:
-        is_row = sentence.startswith(" ")
-        print(
-            sentence if is_row else "\n".join(paragraph(one_line(sentence), columns())), file=file
-        )
+    for line in lines:
+        is_row = line.startswith(" ")
+        print(line if is_row else "\n".join(paragraph(one_line(line), columns())), file=file)

@@ -1,4 +1,4 @@
-"""The verbs `backup-here` and `restore-here`, which the agent runs. Nobody has to type them."""
+"""The internal verbs `backup-here` and `restore-here`, which the agent runs in transient units."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.backup import this_keeper
+from nodeagent.commands.backup import local_backup_job
 from nodeagent.errors import Exit, RefusedError
 
 
@@ -17,10 +17,10 @@ def add_to(verbs: Any) -> None:
 
 
 def run_backup_here(_arguments: argparse.Namespace) -> int:
-    keeper = this_keeper()
-    with keeper.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
+    job = local_backup_job()
+    with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
         if is_ours:
-            keeper.do_what_is_due()
+            job.run_due_tasks()
     return Exit.OK
 
 
@@ -28,8 +28,8 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
     from nodeagent.converge.cycle import apply_change
     from nodeagent.features.backups.restore import Restorer
 
-    keeper = this_keeper()
-    if not keeper.spec.is_server:
+    job = local_backup_job()
+    if not job.spec.is_server:
         raise RefusedError("only servers restore a cluster: workers come back by themselves")
-    Restorer(keeper.host, keeper.tools, apply_change).run(lambda: this_keeper().spec)
+    Restorer(job.host, job.tools, apply_change).run(lambda: local_backup_job().spec)
     return Exit.OK

@@ -1,4 +1,4 @@
-"""The verb `repair-fdb`, which the agent runs (features/overlay_fdb/timer.py). Nobody has to type it."""
+"""The internal verb `repair-fdb`, which the agent runs (features/overlay_fdb/timer.py)."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def add_to(verbs: Any) -> None:
 
 
 def run(_arguments: argparse.Namespace) -> int:
-    """Go on until it is ended; return 0 when the node is paused."""
+    """Run until the process is stopped; return 0 when the node is paused."""
     need_root("repair-fdb")
-    from nodeagent.features.overlay_fdb.repair import RowMender
+    from nodeagent.features.overlay_fdb.repair import FdbRepairer
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.overlay_netlink import KernelOverlays
 
-    RowMender(KernelOverlays(), LocalFiles(), SystemClock()).run()
+    FdbRepairer(KernelOverlays(), LocalFiles(), SystemClock()).run()
     return Exit.OK

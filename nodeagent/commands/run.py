@@ -1,8 +1,8 @@
 """The verb `run`: the agent itself, as its systemd unit starts it.
 
-This file puts the agent together: the loop (`agent/main_loop.py`), and what goes on beside its steps:
-the boot's timeline, pictures, backups, files for new machines, the causes of trouble, answers to
-other commands, and the containers' services in Consul.
+This module assembles the agent: the loop (`agent/main_loop.py`), and all that it does other than
+its steps. That is the boot's timeline, configuration snapshots, backups, the artifact server, the
+diagnosis of a stuck node, answers to other commands, and the containers' services in Consul.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine import json_text
 
 if TYPE_CHECKING:
-    from nodeagent.agent.artifact_server import Listens
+    from nodeagent.agent.artifact_server import FileListener
     from nodeagent.converge.cycle import Cycle
     from nodeagent.features.services.external_dns import Relay
-    from nodeagent.features.services.ingress_services import Publisher
+    from nodeagent.features.services.ingress_services import IngressPublisher
     from nodeagent.features.services.registrar import Registrar
     from nodeagent.machine.protocols import Files
     from nodeagent.spec.spec import Spec
 
-# For so long at most, the way to a ready node has the processor to itself.
+# The background threads start this late at most, to leave the processor to a node that is booting.
 HEAD_START_S = 5.0
 
 
@@ -46,21 +46,21 @@ def add_to(verbs: Any) -> None:
     add_spec_option(parser)
 
 
-def file_server() -> Listens:
-    """Return what gives files to new machines; see agent/artifact_server.py."""
+def make_file_server() -> FileListener:
+    """Return the HTTP server of agent/artifact_server.py."""
     from nodeagent.agent import artifact_server
     from nodeagent.machine.adapters.file_server import FileServer
     from nodeagent.machine.adapters.files import LocalFiles
 
-    return FileServer(partial(artifact_server.places, LocalFiles()))
+    return FileServer(partial(artifact_server.artifact_paths, LocalFiles()))
 
 
-def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
-    """Return what keeps this node's containers in Consul, and what the Swarm publishes.
+def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, IngressPublisher]:
+    """Return the registrar of this node's containers, and the publisher of ingress services.
 
-    Both have connections of their own, for they go on beside the loop.
+    Each has its own connections, because they run in background threads.
     """
-    from nodeagent.features.services.ingress_services import Publisher
+    from nodeagent.features.services.ingress_services import IngressPublisher
     from nodeagent.features.services.registrar import Registrar
     from nodeagent.machine.adapters.container_watcher import EngineFiles, healthy_containers
     from nodeagent.machine.adapters.local_host import local_host
@@ -68,47 +68,50 @@ def _discovery(wake: Callable[[], None]) -> tuple[Registrar, Publisher]:
 
     host = local_host()
 
-    def ask_healthy() -> frozenset[str] | None:
+    def query_healthy() -> frozenset[str] | None:
         try:
             is_up = host.systemd.unit(paths.ENGINE_UNIT).is_active
         except HostError:
             is_up = False
         return healthy_containers() if is_up else None
 
-    containers = EngineFiles(partial(mode.data_root, host), ask_healthy)
-    return Registrar(host, containers), Publisher(local_host(), containers, wake)
+    containers = EngineFiles(partial(mode.data_root, host), query_healthy)
+    return Registrar(host, containers), IngressPublisher(local_host(), containers, wake)
 
 
-def _dns_relay(files: Files) -> Relay:
-    """Return what answers machines outside the cluster, from Consul wherever that listens."""
+def _make_dns_relay(files: Files) -> Relay:
+    """Return the relay that forwards DNS queries from outside the cluster to Consul."""
     from nodeagent.machine.adapters.dns_relay import DnsRelay
     from nodeagent.machine.consul_api import dns_place
 
-    def consul() -> tuple[str, int]:
+    def consul_dns_endpoint() -> tuple[str, int]:
         return dns_place(json_text.parse(files.read(paths.CONSUL_CONFIG) or "{}"))
 
-    return DnsRelay(consul)
+    return DnsRelay(consul_dns_endpoint)
 
 
 def _once_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
-    """Call `begin` once the node is ready, or after HEAD_START_S; return the loop's `until`."""
-    is_over = threading.Event()
+    """Call `begin` in a thread once the node is ready or blocked, or after HEAD_START_S.
+
+    Returns the loop's `until`, which observes the cycles and never ends the loop.
+    """
+    is_ready_or_blocked = threading.Event()
 
     def wait_and_begin() -> None:
-        is_over.wait(HEAD_START_S)
+        is_ready_or_blocked.wait(HEAD_START_S)
         begin()
 
-    def note_and_go_on(cycle: Cycle) -> bool:
+    def check_cycle(cycle: Cycle) -> bool:
         if is_final(cycle):
-            is_over.set()
+            is_ready_or_blocked.set()
         return False
 
     threading.Thread(target=wait_and_begin, daemon=True).start()
-    return note_and_go_on
+    return check_cycle
 
 
 def _load_spec(arguments: argparse.Namespace) -> Spec:
-    """Return the spec; systemd is told of a SpecError, too."""
+    """Return the spec. A SpecError is reported to systemd, too."""
     from nodeagent.spec import spec
 
     need_spec_file(arguments)
@@ -122,22 +125,22 @@ def _load_spec(arguments: argparse.Namespace) -> Spec:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run the agent until systemd ends it.
+    """Run the agent until systemd stops it.
 
-    Raises HostError when another agent runs here, and SpecError when the spec is wrong: the unit
-    then stays failed (RestartPreventExitStatus=), for only an edit helps.
+    Raises HostError when another agent runs here, and SpecError when the spec is wrong. The unit
+    then stays failed (RestartPreventExitStatus=), because only an edit helps.
     """
     need_root("run")
-    gc.disable()  # what is imported stays, and to search it for garbage takes a tenth of the time
+    gc.disable()  # imported objects stay, and scanning them for garbage takes a tenth of the time
     from nodeagent.machine.adapters import prefetch
 
-    node_spec = _load_spec(arguments)  # first: an image boots without one, beside cloud-init
+    node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
     prefetch.ask()
     from nodeagent.agent import artifact_server, baseline_timer, timeline, watchers
     from nodeagent.features.backups.timer import BackupTimer
     from nodeagent.features.drain import on_shutdown
     from nodeagent.features.overlay_fdb.timer import FdbRepairTimer
-    from nodeagent.features.ports.knocking import PortKnocks
+    from nodeagent.features.ports.knocking import PortKnocker
     from nodeagent.features.services import external_dns
     from nodeagent.machine.adapters import steps_socket
     from nodeagent.machine.adapters.local_host import local_host
@@ -149,38 +152,38 @@ def run(arguments: argparse.Namespace) -> int:
     host = loop.host
     with host.files.try_lock(paths.ALIVE) as is_ours:
         if not is_ours:
-            raise HostError("run beside", "another nodeagent", f"it holds {paths.ALIVE}")
+            raise HostError("run alongside", "another nodeagent", f"it holds {paths.ALIVE}")
         keys = Keys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)
-        files_for_others = artifact_server.ArtifactServer(host.files, file_server)
-        port_knocks = PortKnocks(host)
-        port_knocks.follow(node_spec)  # the first round needs the servers already
-        registrar, publisher = _discovery(host.clock.wake)
-        going_down = on_shutdown.ShutdownDrain(local_host(), Notices().ask)
+        artifacts = artifact_server.ArtifactServer(host.files, make_file_server)
+        port_knocker = PortKnocker(host)
+        port_knocker.update_targets(node_spec)  # the first round needs the servers already
+        registrar, publisher = _make_service_discovery(host.clock.wake)
+        shutdown_drain = on_shutdown.ShutdownDrain(local_host(), Notices().ask)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
-        def run_beside() -> None:
-            for run_one in (registrar.run, publisher.run, going_down.run):
+        def start_background_threads() -> None:
+            for run_one in (registrar.run, publisher.run, shutdown_drain.run):
                 threading.Thread(target=run_one, args=(never,), daemon=True).start()
-            watchers.watch(host, node_spec, never, registrar.look_again)
-            host.clock.wake()  # nobody has watched until now
+            watchers.watch(host, node_spec, never, registrar.request_resync)
+            host.clock.wake()  # for events from before the watchers started
 
-        dns_for_others = external_dns.ExternalDns(host.files, partial(_dns_relay, host.files))
+        dns_server = external_dns.ExternalDns(host.files, partial(_make_dns_relay, host.files))
         loop.after_round = (
-            lambda _spec, _cycle: files_for_others.settle(),
-            lambda spec, _cycle: port_knocks.follow(spec),
-            lambda spec, _cycle: registrar.follow(spec),
-            lambda spec, _cycle: publisher.follow(spec),
-            lambda spec, _cycle: going_down.follow(spec),
-            lambda spec, _cycle: dns_for_others.follow(spec),
+            artifacts.after_round,
+            port_knocker.after_round,
+            registrar.after_round,
+            publisher.after_round,
+            shutdown_drain.follow,
+            dns_server.after_round,
             FdbRepairTimer(host).after_round,
             baseline_timer.BaselineTimer(host).after_round,
             BackupTimer(host).after_round,
         )
-        with contextlib.suppress(HostError):  # its disk is full: the commands look for themselves
+        with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
             steps_socket.serve(paths.STEPS_SOCKET, look_at_steps)
             steps_socket.serve(paths.PLAN_SOCKET, look_ahead)
         gc.enable()
-        loop.run(until=_once_ready(run_beside))
+        loop.run(until=_once_ready(start_background_threads))
     return Exit.OK

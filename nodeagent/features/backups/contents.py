@@ -1,4 +1,7 @@
-"""What is in a backup. Every later release has to read these parts: add, and never change."""
+"""The contents of a backup, and how it is opened and described.
+
+Every later release has to read these parts, so add to them and never change them.
+"""
 
 from __future__ import annotations
 
@@ -9,50 +12,50 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodeagent.errors import RefusedError
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm_store import SwarmStore
 from nodeagent.spec.secrets import Secrets, ServerSecrets
-from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import FormerNode
 
-KINDS = ("service", "secret", "config", "network")  # what has a name in a Swarm
+OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name
 MAX_NAMES = 12  # of one kind, in a description
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """Of what, when and by what a backup was taken."""
+    """Which cluster a backup is of, when it was taken, and by which node and versions."""
 
     id: str
     cluster: str
-    taken_at: float  # in s since 1970
+    taken_at: records.Seconds  # in s since 1970
     node: str
-    nodeagent: str  # the versions there
+    nodeagent: str  # the versions on that node
     engine: str
     consul: str
     nodes: tuple[FormerNode, ...] = ()
-    swarm_index: int = 0  # how far a native Swarm's log had come
+    swarm_index: int = 0  # the Raft index of a native Swarm
     swarm_term: int = 0
 
 
 @dataclass(frozen=True)
 class Backup:
-    """A backup that is open."""
+    """A backup that has been decrypted and read into memory."""
 
     manifest: Manifest
     spec: str  # the text of a server's node.yaml
-    secrets: str = field(repr=False)  # and of its secrets.json; "" without security
+    secrets: str = field(repr=False)  # the same for secrets.json; "" without security
     consul: bytes = field(repr=False)  # Consul's snapshot
-    store: SwarmStore | None = field(repr=False)  # None: a classic Swarm, which is all in Consul
-    listed: JsonObject = field(repr=False)  # the same by the API: `BackupTools.swarm_contents`
-    files: Sequence[str] = ()  # the names of the owner's
+    store: SwarmStore | None = field(repr=False)  # None: a classic Swarm, whose state is in Consul
+    listed: JsonObject = field(repr=False)  # the Swarm as `BackupTools.swarm_contents` lists it
+    files: Sequence[str] = ()  # the names of the files that `backups.before` wrote
 
     def parts(self) -> dict[str, bytes]:
+        """Return the contents by the names that they have in the backup's file."""
         parts = {
-            "manifest.json": backup_records.dump(self.manifest).encode(),
+            "manifest.json": records.dump(self.manifest).encode(),
             "node.yaml": self.spec.encode("utf-8", "surrogateescape"),
             "secrets.json": self.secrets.encode(),
             "consul.snap": self.consul,
@@ -63,18 +66,20 @@ class Backup:
         return parts
 
     def named(self, kind: str) -> dict[str, JsonObject]:
-        return by_name(self.listed, kind)
+        """Return the Swarm objects of one of OBJECT_KINDS, by their names."""
+        return index_by_name(self.listed, kind)
 
 
-def by_name(listed: JsonObject, kind: str) -> dict[str, JsonObject]:
-    """Return the objects of one of KINDS in a Swarm's contents."""
+def index_by_name(listed: JsonObject, kind: str) -> dict[str, JsonObject]:
+    """Return the objects of one kind in a result of `BackupTools.swarm_contents`, by name."""
     return {each.get("Spec", each)["Name"]: each for each in listed.get(kind) or ()}
 
 
 def key_of(secrets: Secrets | None, pki: Pki) -> bytes:
-    """Return the key that seals backups; without security it is one that everybody knows.
+    """Return the key that encrypts backups; without security it is a well-known one.
 
-    It derives from the cluster key, which no rotation changes: the owner's first file opens all.
+    It is derived from the cluster key, which no rotation changes. So the owner's first secrets.json
+    opens all backups.
     """
     if isinstance(secrets, ServerSecrets):
         return pki.derive(secrets.cluster_key, "backups")
@@ -82,12 +87,13 @@ def key_of(secrets: Secrets | None, pki: Pki) -> bytes:
 
 
 def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -> Backup:
-    """Open a backup; `into` gets the owner's files. Raises RefusedError and HostError."""
+    """Open a backup, and unpack the files of `backups.before` to `into` if that is given.
+
+    Raises RefusedError and HostError.
+    """
     parts, files = tools.read_backup(path, key, into)
     try:
-        data = json_text.parse(parts["manifest.json"])
-        nodes = tuple(map(FormerNode.of, data["nodes"]))
-        manifest = backup_records.from_json(Manifest, data, nodes=nodes)
+        manifest = records.load(Manifest, parts["manifest.json"])
         store = None
         if "swarm.pb" in parts:
             store = SwarmStore.parse(manifest.swarm_index, manifest.swarm_term, parts["swarm.pb"])
@@ -104,25 +110,25 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         raise RefusedError(f"{path} lacks a part of a backup: take another one") from error
 
 
-def date(at: float) -> str:
+def format_time(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
 
 
 def describe(backup: Backup) -> Iterator[str]:
-    """Say from when a backup is, and in a line for each kind of thing what it has."""
+    """Yield lines that say when a backup was taken, and what it has of each kind."""
     manifest = backup.manifest
-    yield f"backup of cluster {manifest.cluster}, from {date(manifest.taken_at)}"
+    yield f"backup of cluster {manifest.cluster}, from {format_time(manifest.taken_at)}"
     versions = f"nodeagent {manifest.nodeagent}, Engine {manifest.engine}, Consul {manifest.consul}"
     yield f"taken on {manifest.node}: {versions}"
     names_by_kind = {
         "server": [node.name for node in manifest.nodes if node.is_server],
         "worker": [node.name for node in manifest.nodes if not node.is_server],
-        **{kind: list(backup.named(kind)) for kind in KINDS},
+        **{kind: list(backup.named(kind)) for kind in OBJECT_KINDS},
         "file": list(backup.files),
     }
     for kind, names in names_by_kind.items():
-        shown = sorted(names)[:MAX_NAMES]
-        if len(names) > len(shown):
-            shown.append("…")
+        shown_names = sorted(names)[:MAX_NAMES]
+        if len(names) > len(shown_names):
+            shown_names.append("…")
         if names:
-            yield f"{len(names)} {kind}{'s' if len(names) > 1 else ''}: {', '.join(shown)}"
+            yield f"{len(names)} {kind}{'s' if len(names) > 1 else ''}: {', '.join(shown_names)}"

@@ -1,4 +1,4 @@
-"""One backup is taken, on a server, while everything runs on."""
+"""Takes one backup on a server, without stopping anything."""
 
 from __future__ import annotations
 
@@ -18,34 +18,36 @@ from nodeagent.spec import secrets
 from nodeagent.spec.secrets import Secrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
-from nodeagent.steps.records.backup_records import FormerNode, Stored
+from nodeagent.steps.records.backup_records import FormerNode, StoredBackup
 from nodeagent.steps.records.drain_records import HOLD_LABEL, owners_availability
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.update_records import Turn
 from nodeagent.steps.swarm import mode, saved_labels, swarm_nodes
 from nodeagent.steps.swarm.saved_labels import Place
 
-ATTEMPTS = 8  # at Consul's snapshot, and at the Swarm's log
-PAUSE_S = 0.5  # between two
+MAX_ATTEMPTS = 8  # to get Consul's snapshot, and to read the Swarm's Raft log
+RETRY_S = 0.5
 NEW_FILE = paths.BACKUP_WORK / "new"
-OWNERS = paths.BACKUP_WORK / "files"
+USER_FILES = paths.BACKUP_WORK / "files"  # where the command `backups.before` writes its files
 
 
-def own_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
+def load_node_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
+    """Return this node's secrets; None in a cluster without security."""
     if not spec.is_secured:
         return None
     return secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
 
 
-def take(spec: NodeSpec, host: Host, tools: BackupTools, id_: str) -> Stored:
-    """Take a backup, with what is in OWNERS; raises HostError, and leaves no part of it in BACKUPS.
+def take(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) -> StoredBackup:
+    """Take a backup that includes USER_FILES, verify it, and move it to paths.BACKUPS.
 
-    Consul has to have the claim with this `id_`: see `Claim`.
+    The caller has to hold the `BackupClaim` with this `backup_id`. Raises HostError, and then
+    leaves no partial file in paths.BACKUPS.
     """
-    node_secrets = own_secrets(spec, host)
+    node_secrets = load_node_secrets(spec, host)
     key = contents.key_of(node_secrets, host.pki)
-    backup = _collect(spec, host, tools, id_, node_secrets)
-    tools.write_backup(NEW_FILE, spec.cluster, key, backup.parts(), OWNERS)
+    backup = _collect_contents(spec, host, tools, backup_id, node_secrets)
+    tools.write_backup(NEW_FILE, spec.cluster, key, backup.parts(), USER_FILES)
     try:
         is_same = contents.read(tools, NEW_FILE, key).parts() == backup.parts()
     except RefusedError:
@@ -55,25 +57,26 @@ def take(spec: NodeSpec, host: Host, tools: BackupTools, id_: str) -> Stored:
     sha256 = tools.digest(NEW_FILE)
     name = retention.file_name(spec.cluster, backup.manifest.taken_at, sha256)
     host.files.move(NEW_FILE, paths.BACKUPS / name)
-    return Stored(name, sha256, tools.size(paths.BACKUPS / name))
+    return StoredBackup(name, sha256, tools.size(paths.BACKUPS / name))
 
 
-def _collect(
-    spec: NodeSpec, host: Host, tools: BackupTools, id_: str, node_secrets: Secrets | None
+def _collect_contents(
+    spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str, node_secrets: Secrets | None
 ) -> Backup:
+    """Gather Consul's snapshot, the Swarm's state, the spec and the secrets; raises HostError."""
     engine, agent = host.engine.info(), host.consul.self()
     if engine is None or agent is None:
         raise HostError("take", "a backup", "Consul or the Docker Engine does not run here")
     is_native = not mode.decide(spec, host, engine).is_classic
     manifest = Manifest(
-        id=id_,
+        id=backup_id,
         cluster=spec.cluster,
         taken_at=host.clock.now(),
         node=host.network.hostname(),
         nodeagent=__version__,
         engine=engine.version,
         consul=agent.version,
-        nodes=_nodes(spec, host, host.engine.swarm_nodes() if is_native else ()),
+        nodes=_cluster_nodes(spec, host, host.engine.swarm_nodes() if is_native else ()),
     )
     snapshot = _consul_snapshot(host, tools)
     store = None
@@ -87,37 +90,40 @@ def _collect(
 
 
 def _consul_snapshot(host: Host, tools: BackupTools) -> bytes:
-    """The leader of a Consul 1.8 now and then breaks off what it sends to another server."""
-    for _ in range(ATTEMPTS - 1):
+    """Return a snapshot of Consul's data.
+
+    It is retried, because a leader of Consul 1.8 sometimes aborts the transfer to another server.
+    """
+    for _ in range(MAX_ATTEMPTS - 1):
         with contextlib.suppress(HostError):
             return tools.consul_snapshot()
-        host.clock.wait(PAUSE_S)
+        host.clock.wait(RETRY_S)
     return tools.consul_snapshot()
 
 
 def read_swarm(host: Host, tools: BackupTools, directory: Path) -> tuple[SwarmStore, JsonObject]:
-    """Return the Swarm's state by its log and by its API; raises HostError unless the two agree.
+    """Return the Swarm's state from its Raft log and from its API.
 
-    So an Engine whose files have become different is found out by the next backup, and not by a
-    restoration.
+    Raises HostError unless the two agree. So if an Engine changes the format of its files, the next
+    backup finds that out, and not a restore.
     """
     before = tools.swarm_contents()
-    for _ in range(ATTEMPTS):
+    for _ in range(MAX_ATTEMPTS):
         try:
             store = tools.read_swarm(directory)
             after = tools.swarm_contents()
-            _compare(store, before, after)
-            return store, _without_newer(after, store)
+            _check_log_matches_api(store, before, after)
+            return store, _only_objects_in_log(after, store)
         except HostError as error:
             failure = error
         except ValueError as error:
             failure = HostError("read the Swarm's log in", directory, error)
-        host.clock.wait(PAUSE_S)  # this manager may be behind its leader
+        host.clock.wait(RETRY_S)  # this manager may be behind its leader
     raise failure
 
 
-def _compare(store: SwarmStore, before: JsonObject, after: JsonObject) -> None:
-    """Raise ValueError unless the log has all that was listed before and after it was read."""
+def _check_log_matches_api(store: SwarmStore, before: JsonObject, after: JsonObject) -> None:
+    """Raise ValueError unless the log has all that the API listed before and after it was read."""
     if store.swarm_id != after["swarm"]["ID"]:
         raise ValueError("it is that of another Swarm")
     if not store.authority[1]:
@@ -130,31 +136,36 @@ def _compare(store: SwarmStore, before: JsonObject, after: JsonObject) -> None:
                 raise ValueError(f"it lacks the {kind} {each['Spec']['Name']} as the API has it")
 
 
-def _without_newer(listed: JsonObject, store: SwarmStore) -> JsonObject:
-    """Return the lists without what was created after the log was read."""
-    older = dict(listed)
-    for kind in contents.KINDS:
+def _only_objects_in_log(listed: JsonObject, store: SwarmStore) -> JsonObject:
+    """Return the API's lists without the objects that were created after the log was read."""
+    in_log = dict(listed)
+    for kind in contents.OBJECT_KINDS:
         ids = [each.get("ID") or each["Id"] for each in listed[kind]]
         pairs = zip(ids, listed[kind], strict=True)
-        older[kind] = [each for id_, each in pairs if store.version(kind, id_) >= 0]
-    return older
+        in_log[kind] = [each for id_, each in pairs if store.version(kind, id_) >= 0]
+    return in_log
 
 
-def _nodes(spec: NodeSpec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple[FormerNode, ...]:
-    """Return who is in the cluster, with what the owner has given each; also who is just away."""
+def _cluster_nodes(
+    spec: NodeSpec, host: Host, listed_nodes: tuple[SwarmNode, ...]
+) -> tuple[FormerNode, ...]:
+    """Return the cluster's nodes, also those that are down for now.
+
+    Each has the labels and the availability that the owner gave it, without nodeagent's own drains.
+    """
     entries = host.consul.get(spec.key_prefix)
-    turn = Turn.parse(entries.get(Keys(spec.key_prefix).update_turn, ABSENT).value)
+    update_slot = Turn.parse(entries.get(Keys(spec.key_prefix).update_turn, ABSENT).value)
     tokens = host.consul.tokens().values() if spec.is_secured else ()
     members = {member.name: member for member in host.consul.members()}
-    # Gossip forgets who is away; of one with labels, the servers have a note.
-    for entry in in_swarm:
-        place = Place.parse(entries.get(saved_labels.key(spec, entry.name), ABSENT))
-        if place is not None and entry.name not in members:
+    # Gossip forgets nodes that are down, but the servers have saved the labels of those with any.
+    for entry in listed_nodes:
+        saved = Place.parse(entries.get(saved_labels.key(spec, entry.name), ABSENT))
+        if saved is not None and entry.name not in members:
             is_server = entry.role == "manager"
-            members[entry.name] = Member(entry.name, entry.address, False, is_server, place.machine)
+            members[entry.name] = Member(entry.name, entry.address, False, is_server, saved.machine)
     nodes = []
     for name, member in sorted(members.items()):
-        own_entries = swarm_nodes.entries_of(in_swarm, name)
+        own_entries = swarm_nodes.entries_of(listed_nodes, name)
         own_entries.sort(key=lambda entry: entry.state != swarm_nodes.READY)
         if not member.alive and not own_entries:
             continue
@@ -163,9 +174,11 @@ def _nodes(spec: NodeSpec, host: Host, in_swarm: tuple[SwarmNode, ...]) -> tuple
         if own_entries:
             entry = own_entries[0]
             availability = owners_availability(entry)
-            if turn.node == name and turn.phase and turn.availability:  # drained for its update
-                availability = turn.availability
+            if (
+                update_slot.node == name and update_slot.phase and update_slot.availability
+            ):  # drained for its update
+                availability = update_slot.availability
             labels = {name: text for name, text in entry.labels.items() if name != HOLD_LABEL}
-            node = replace(node, entry=entry.id, availability=availability, labels=labels)
+            node = replace(node, swarm_node_id=entry.id, availability=availability, labels=labels)
         nodes.append(node)
     return tuple(nodes)

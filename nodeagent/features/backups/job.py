@@ -1,7 +1,7 @@
-"""A node's part in the backups: it copies what it lacks, takes one in its turn, and sends them.
+"""The backup job of a node: it copies the backups that it lacks, takes new ones, and sends them.
 
-All of it can be killed at any point. A file gets its name when it is whole, and Consul hears of it
-after that.
+Only one server at a time takes or sends backups. The job can be killed at any point: a file gets
+its final name when it is complete, and is recorded in Consul only after that.
 """
 
 from __future__ import annotations
@@ -18,85 +18,94 @@ from nodeagent import paths
 from nodeagent.converge.changes import fetch_from_servers
 from nodeagent.errors import HostError
 from nodeagent.features.backups import create, retention
+from nodeagent.machine import records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records import backup_records
-from nodeagent.steps.records.backup_records import Claim, Failure, Index, Stored
+from nodeagent.steps.records.backup_records import (
+    BackupClaim,
+    BackupFailure,
+    BackupIndex,
+    StoredBackup,
+)
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.node_traits import Traits
 
 log = logging.getLogger(__name__)
 
-KEEPERS = 2  # workers that keep copies
-COMMAND_S = 3600.0  # for each of the owner's
-CLAIM_S = 3 * COMMAND_S  # after which a server is taken to have forgotten its claim
-MAX_WORDS = 300  # characters of a failure
+REPLICA_HOLDERS = 2  # how many workers store copies, in addition to all servers
+COMMAND_TIMEOUT_S = 3600.0  # for `backups.before` and `backups.send`
+CLAIM_TIMEOUT_S = 3 * COMMAND_TIMEOUT_S  # after which a claim counts as abandoned
+MAX_ERROR_LENGTH = 300  # characters of an error that are recorded in Consul
 
 
 @dataclass(frozen=True)
-class Keeper:
-    """Whoever calls it has paths.BACKUP_LOCK."""
+class BackupJob:
+    """The work on backups that one node does. The caller has to hold paths.BACKUP_LOCK."""
 
     spec: NodeSpec
     host: Host
     tools: BackupTools
 
-    def do_what_is_due(self) -> None:
-        """Raises HostError when Consul fails; other failures are written there."""
-        if self.host.files.exists(paths.BACKUP_WORK):  # of one that was killed, as is its claim
-            with self._claiming(""):
-                pass
-        self.copy()
-        index = self.index()
-        if retention.is_to_take(self.spec, self._node, index, self.host.clock.now()):
+    def run_due_tasks(self) -> None:
+        """Copy, take and send backups, as far as that is due.
+
+        Raises HostError when Consul fails. Other failures are recorded in the index.
+        """
+        if self.host.files.exists(paths.BACKUP_WORK):  # left by a job that was killed
+            with self._hold_claim(""):
+                pass  # releasing the claim removes that job's claim and files
+        self.replicate()
+        index = self.read_index()
+        if retention.is_backup_due(self.spec, self._node, index, self.host.clock.now()):
             with contextlib.suppress(HostError):
                 self.take(unless_newer_than=index.taken_at)
         self.send()
 
-    def index(self) -> Index:
-        return Index.parse(self._entry(self._keys.backup_index).value)
+    def read_index(self) -> BackupIndex:
+        return BackupIndex.parse(self._read_key(self._keys.backup_index).value)
 
-    def copy(self) -> None:
-        """Get the backups that this node lacks from the servers, and remove the old ones."""
+    def replicate(self) -> None:
+        """Fetch the backups that this node lacks from the servers, and remove the expired ones."""
         host = self.host
-        index = self.index()
-        here = host.files.names(paths.BACKUPS)
-        if not retention.is_keeper(self.spec, self._node, index):
-            for name in retention.spare_copies(index, here):
+        index = self.read_index()
+        local_names = host.files.names(paths.BACKUPS)
+        if not retention.is_replica_holder(self.spec, self._node, index):
+            for name in retention.obsolete_copies(index, local_names):
                 host.files.remove(paths.BACKUPS / name)
             return
         host.files.make_private_directory(paths.BACKUPS)
         servers = [each.address for each in host.consul.members() if each.server and each.alive]
-        for backup in retention.to_copy(self.spec, index, here):
+        for backup in retention.backups_to_copy(self.spec, index, local_names):
             if host.files.free_bytes(paths.BACKUPS) < backup.size + paths.SPARE_BYTES:
-                log.warning("no room for %s in %s", backup.name, paths.BACKUPS)
+                log.warning("not enough free disk space for %s in %s", backup.name, paths.BACKUPS)
                 continue
             try:
                 path = paths.BACKUPS / backup.name
                 fetch_from_servers(host, servers, backup.sha256, path, lambda: None)
             except HostError as error:
                 log.warning("%s", error)
-        self._remove_old()
+        self._apply_retention()
 
-    def take(self, unless_newer_than: float | None = None) -> Stored | None:
-        """Take a backup, and return it; None if another server is at work, or has just taken one.
+    def take(self, unless_newer_than: float | None = None) -> StoredBackup | None:
+        """Take a backup and return it.
 
-        Raises HostError, which the cluster hears of, too.
+        Returns None if another server holds the claim, or if `unless_newer_than` is given and is no
+        longer the time of the last backup. Raises HostError, which is also recorded in the index.
         """
-        id_ = secrets.token_hex(8)
-        with self._claiming(id_) as is_ours:
-            if not is_ours or unless_newer_than not in (None, self.index().taken_at):
+        backup_id = secrets.token_hex(8)
+        with self._hold_claim(backup_id) as is_ours:
+            if not is_ours or unless_newer_than not in (None, self.read_index().taken_at):
                 return None
             try:
-                return self._take(id_)
+                return self._take_under_claim(backup_id)
             except HostError as error:
-                self._note(self._node, str(error))
+                self._record_failure(self._node, str(error))
                 raise
 
-    def _lasting_workers(self) -> list[str]:
-        """Return those that can keep copies: a disposable one would take them along."""
+    def _permanent_workers(self) -> list[str]:
+        """Return the live workers that are not disposable, and so can be trusted with copies."""
         members = self.host.consul.members()
         keys = Keys(self.spec.key_prefix)
         entries = self.host.consul.get(keys.prefix)
@@ -107,110 +116,127 @@ class Keeper:
                 workers.append(name)
         return workers
 
-    def _take(self, id_: str) -> Stored:
+    def _take_under_claim(self, backup_id: str) -> StoredBackup:
+        """Run `backups.before`, take the backup, expire old ones and update the index."""
         files = self.host.files
-        for directory in (paths.BACKUPS, create.OWNERS):
+        for directory in (paths.BACKUPS, create.USER_FILES):
             files.make_private_directory(directory)
-        trouble = self._run_owners(self.spec.backups.before, create.OWNERS)
-        if trouble:  # half a dump is not to be taken for one; the rest is worth a backup
-            files.remove_tree(create.OWNERS)
-        new = create.take(self.spec, self.host, self.tools, id_)
-        self._remove_old()
-        failures = {retention.BEFORE: self._failure(trouble)} if trouble else {}
-        workers = self._lasting_workers()
+        error_text = self._run_command(self.spec.backups.before, create.USER_FILES)
+        if error_text:  # a partial dump must not pass for a whole one; the rest is backed up
+            files.remove_tree(create.USER_FILES)
+        new = create.take(self.spec, self.host, self.tools, backup_id)
+        self._apply_retention()
+        failures = {retention.BEFORE_COMMAND: self._new_failure(error_text)} if error_text else {}
+        workers = self._permanent_workers()
 
-        def with_new(index: Index) -> Index:
+        def with_new(index: BackupIndex) -> BackupIndex:
             known = {each.name: each for each in (*index.backups, new)}
-            workers.sort(key=lambda name: (name not in index.keepers, name))
+            workers.sort(key=lambda name: (name not in index.replica_holders, name))
             return replace(
                 index,
-                backups=tuple(self._stored_here(known)),
+                backups=tuple(self._local_backups(known)),
                 taken_at=retention.taken_at(new.name) or 0.0,
-                keepers=tuple(workers[:KEEPERS]),
+                replica_holders=tuple(workers[:REPLICA_HOLDERS]),
                 failures=failures,
             )
 
-        self._update(with_new)
+        self._update_index(with_new)
         return new
 
-    def _stored_here(self, known: dict[str, Stored]) -> Iterator[Stored]:
-        """Yield this node's backups; one that Consul has forgotten is read for its digest."""
-        for name in retention.backups_among(self.host.files.names(paths.BACKUPS)):
+    def _local_backups(self, known: dict[str, StoredBackup]) -> Iterator[StoredBackup]:
+        """Yield this node's backups, without those whose name does not match their SHA-256.
+
+        The SHA-256 is computed only for files that are not in `known`.
+        """
+        for name in retention.backup_names(self.host.files.names(paths.BACKUPS)):
             path = paths.BACKUPS / name
-            backup = known.get(name) or Stored(name, self.tools.digest(path), self.tools.size(path))
-            if name.endswith(retention.ending(backup.sha256)):
+            backup = known.get(name) or StoredBackup(
+                name, self.tools.digest(path), self.tools.size(path)
+            )
+            if name.endswith(retention.name_suffix(backup.sha256)):
                 yield backup
 
-    def send(self) -> Index:
-        """Give what has not left the cluster to the owner's command; return the new index."""
-        if self._to_send():
-            with self._claiming("") as is_ours:
-                for backup in self._to_send() if is_ours else ():
+    def send(self) -> BackupIndex:
+        """Run `backups.send` for each backup that has not been sent; return the new index."""
+        if self._unsent_backups():
+            with self._hold_claim("") as is_ours:
+                for backup in self._unsent_backups() if is_ours else ():
                     path = paths.BACKUPS / backup.name
-                    trouble = self._run_owners(self.spec.backups.send, path)
-                    if trouble:
-                        self._note(retention.SEND, trouble)
+                    error_text = self._run_command(self.spec.backups.send, path)
+                    if error_text:
+                        self._record_failure(retention.SEND_COMMAND, error_text)
                         break
-                    self._update(functools.partial(_with_sent, backup))
-        return self.index()
+                    self._update_index(functools.partial(_mark_sent, backup))
+        return self.read_index()
 
-    def _to_send(self) -> list[Stored]:
-        here = self.host.files.names(paths.BACKUPS)
-        return retention.to_send(self.spec, self.index(), here, self.host.clock.now())
+    def _unsent_backups(self) -> list[StoredBackup]:
+        local_names = self.host.files.names(paths.BACKUPS)
+        return retention.backups_to_send(
+            self.spec, self.read_index(), local_names, self.host.clock.now()
+        )
 
-    def _run_owners(self, command: str | None, path: Path) -> str:
-        """Return why the owner's command has failed; "" if it has not, or if there is none."""
+    def _run_command(self, command: str | None, path: Path) -> str:
+        """Run a command of the spec on `path`; return its error, or "" if it worked or is None."""
         try:
             if command:
-                self.tools.run_owners(command, path, COMMAND_S)
+                self.tools.run_owners(command, path, COMMAND_TIMEOUT_S)
         except HostError as error:
             return error.cause
         return ""
 
-    def _remove_old(self) -> None:
-        names = retention.backups_among(self.host.files.names(paths.BACKUPS))
+    def _apply_retention(self) -> None:
+        names = retention.backup_names(self.host.files.names(paths.BACKUPS))
         now = self.host.clock.now()
-        # One from the future was taken by a wrong clock, and must not push out those of today.
-        names = [name for name in names if (retention.taken_at(name) or 0) < now + CLAIM_S]
+        # A backup from the future was taken with a wrong clock, and must not displace today's.
+        names = [name for name in names if (retention.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S]
         sizes = {name: self.tools.size(paths.BACKUPS / name) for name in names}
-        for name in sizes.keys() - retention.kept(sizes, self.spec.backups.size_bytes):
+        for name in sizes.keys() - retention.retained(sizes, self.spec.backups.size_bytes):
             self.host.files.remove(paths.BACKUPS / name)
 
     @contextlib.contextmanager
-    def _claiming(self, id_: str) -> Iterator[bool]:
-        """Hold the cluster's claim, with an empty BACKUP_WORK; yield False if another has it."""
+    def _hold_claim(self, backup_id: str) -> Iterator[bool]:
+        """Hold the cluster's claim for a `with` block, with an empty paths.BACKUP_WORK.
+
+        Yields False if another server holds it.
+        """
         consul, files = self.host.consul, self.host.files
         key = self._keys.backup_claim
         now = self.host.clock.now()
-        entry = self._entry(key)
-        other = Claim.parse(entry.value)
-        living = {each.name for each in consul.members() if each.alive} - {self._node}
-        is_held = other.work and other.node in living and abs(now - other.since) < CLAIM_S
-        own = backup_records.dump(Claim("backup", self._node, id_, now))
+        entry = self._read_key(key)
+        present_claim = BackupClaim.parse(entry.value)
+        other_live_nodes = {each.name for each in consul.members() if each.alive} - {self._node}
+        is_held_by_other = (
+            present_claim.work
+            and present_claim.node in other_live_nodes
+            and abs(now - present_claim.since) < CLAIM_TIMEOUT_S
+        )
+        own_claim = records.dump(BackupClaim("backup", self._node, backup_id, now))
         files.remove_tree(paths.BACKUP_WORK)
         files.make_private_directory(paths.BACKUP_WORK)
         try:
-            yield not is_held and consul.transact(Op("cas", key, own, index=entry.index))
+            acquire = Op("cas", key, own_claim, index=entry.index)
+            yield not is_held_by_other and consul.transact(acquire)
         finally:
-            entry = self._entry(key)
-            if entry.value == own:
-                consul.transact(Op("cas", key, backup_records.dump(Claim()), index=entry.index))
+            entry = self._read_key(key)
+            if entry.value == own_claim:
+                consul.transact(Op("cas", key, records.dump(BackupClaim()), index=entry.index))
             files.remove_tree(paths.BACKUP_WORK)
 
-    def _note(self, name: str, words: str) -> None:
-        log.warning("%s: %s", name, words)
-        failure = self._failure(words)
-        self._update(lambda index: replace(index, failures={**index.failures, name: failure}))
+    def _record_failure(self, name: str, error_text: str) -> None:
+        """Log a failure, and record it in the index under this name."""
+        log.warning("%s: %s", name, error_text)
+        failure = self._new_failure(error_text)
+        self._update_index(lambda index: replace(index, failures={**index.failures, name: failure}))
 
-    def _failure(self, words: str) -> Failure:
-        return Failure(self.host.clock.now(), words[:MAX_WORDS])
+    def _new_failure(self, error_text: str) -> BackupFailure:
+        return BackupFailure(self.host.clock.now(), error_text[:MAX_ERROR_LENGTH])
 
-    def _update(self, changed: Callable[[Index], Index]) -> None:
-        """Change the index; only who has the claim does."""
-        value = backup_records.dump(changed(self.index()))
+    def _update_index(self, modify: Callable[[BackupIndex], BackupIndex]) -> None:
+        """Modify the index in Consul. Only the holder of the claim may call this."""
+        value = records.dump(modify(self.read_index()))
         self.host.consul.transact(Op("set", self._keys.backup_index, value))
 
-    def _entry(self, key: str) -> Entry:
+    def _read_key(self, key: str) -> Entry:
         return self.host.consul.get(key).get(key, ABSENT)
 
     @property
@@ -222,8 +248,11 @@ class Keeper:
         return self.host.network.hostname()
 
 
-def _with_sent(sent: Stored, index: Index) -> Index:
+def _mark_sent(sent: StoredBackup, index: BackupIndex) -> BackupIndex:
+    """Return the index after `backups.send` has succeeded for this backup."""
     backups = [replace(each, is_sent=True) if each == sent else each for each in index.backups]
-    failures = {name: failure for name, failure in index.failures.items() if name != retention.SEND}
+    failures = {
+        name: failure for name, failure in index.failures.items() if name != retention.SEND_COMMAND
+    }
     sent_at = max(index.sent_at, retention.taken_at(sent.name) or 0.0)
     return replace(index, backups=tuple(backups), sent_at=sent_at, failures=failures)

@@ -1,4 +1,4 @@
-"""The list of `nodeagent backup`: what the cluster has, and what this node has."""
+"""The list that `nodeagent backup` prints: the backups of the cluster, and those on this node."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from typing import Annotated
 from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.features.backups import retention, status_text
-from nodeagent.features.backups.job import Keeper
+from nodeagent.features.backups.job import BackupJob
 from nodeagent.features.backups.timer import summarise
 from nodeagent.machine import records
-from nodeagent.steps.records.backup_records import Index
+from nodeagent.steps.records.backup_records import BackupIndex
 
 
 @dataclass(frozen=True)
-class Row:
+class ListedBackup:
+    """One backup in the list; the fields are keys of `--json`."""
+
     name: str
     taken_at: float  # in s since 1970
     size: int  # in bytes
@@ -26,43 +28,51 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Listing:
-    """As `--json` prints it."""
+class BackupListing:
+    """The list as `--json` prints it."""
 
     message: Annotated[str, records.Key("sentence")]
-    backups: list[Row]  # the newest first
-    keepers: list[str]  # the workers that have copies, beside all servers
+    backups: list[ListedBackup]  # the newest first
+    # The workers that have copies, in addition to all servers.
+    replica_holders: Annotated[list[str], records.Key("keepers")]
     failures: dict[str, str]
 
 
-def read(keeper: Keeper) -> Listing:
-    """Without Consul it has this node's files alone, which is when they are needed."""
-    now = keeper.host.clock.now()
-    index = Index()
-    sentence = "Consul does not answer, so these are only this node's"
+def read(job: BackupJob) -> BackupListing:
+    """Return the list. If Consul does not answer, it still has this node's files.
+
+    That is when they are needed most.
+    """
+    now = job.host.clock.now()
+    index = BackupIndex()
+    message = "Consul does not answer, so these are only this node's"
     with contextlib.suppress(HostError):
-        index = keeper.index()
-        summary = replace(summarise(keeper.spec, index, None, now), trouble="")
-        sentence = status_text.message(summary, now)
-    here = retention.backups_among(keeper.host.files.names(paths.BACKUPS))
+        index = job.read_index()
+        summary = replace(summarise(job.spec, index, None, now), trouble="")
+        message = status_text.message(summary, now)
+    local_names = retention.backup_names(job.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}
-    rows = []
-    for name in reversed(retention.backups_among({*here, *stored})):
-        size = stored[name].size if name in stored else keeper.tools.size(paths.BACKUPS / name)
+    backups = []
+    for name in reversed(retention.backup_names({*local_names, *stored})):
+        size = stored[name].size if name in stored else job.tools.size(paths.BACKUPS / name)
         is_sent = name in stored and stored[name].is_sent
-        rows.append(Row(name, retention.taken_at(name) or 0.0, size, name in here, is_sent))
-    failures = {name: failure.words for name, failure in index.failures.items()}
-    return Listing(sentence, rows, list(index.keepers), failures)
+        backups.append(
+            ListedBackup(name, retention.taken_at(name) or 0.0, size, name in local_names, is_sent)
+        )
+    failures = {name: failure.error for name, failure in index.failures.items()}
+    return BackupListing(message, backups, list(index.replica_holders), failures)
 
 
-def lines(listing: Listing) -> Iterator[str]:
-    """Yield sentences, and the table's rows, which begin with a space."""
+def lines(listing: BackupListing) -> Iterator[str]:
+    """Yield the list as text. The rows of its table are indented, and the messages are not."""
     yield f"backups: {listing.message}"
-    for row in listing.backups:
-        marks = [mark for mark, holds in (("here", row.is_here), ("sent", row.is_sent)) if holds]
-        yield f"  {row.name}  {-(-row.size // 1024):7} KiB  {', '.join(marks)}".rstrip()
+    for backup in listing.backups:
+        flags = [
+            flag for flag, is_set in (("here", backup.is_here), ("sent", backup.is_sent)) if is_set
+        ]
+        yield f"  {backup.name}  {-(-backup.size // 1024):7} KiB  {', '.join(flags)}".rstrip()
     if listing.backups:
-        keepers = "".join(f", {name}" for name in listing.keepers)
-        yield f"kept in {paths.BACKUPS} on all servers{keepers}"
+        replica_holders = "".join(f", {name}" for name in listing.replica_holders)
+        yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
     for name, failure in listing.failures.items():
         yield f"{name}: {failure}"

@@ -1,7 +1,8 @@
-"""After a restoration, each new machine gets the labels of one that is gone.
+"""After a restore, gives each new machine the labels of a former node that is gone.
 
-A machine with a former node's name is its heir at once. The others are paired by role in the order
-of their names, once no place would be left over: until then its rightful heir may still be booting.
+A machine with the hostname of a former node replaces that node at once. The others are matched by
+role, in the order of their names, once there are enough of them for all former nodes. Until then a
+machine with the right hostname may still be booting.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from nodeagent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.features.backups.restore_changes import SetRecord
+from nodeagent.machine import records
 from nodeagent.machine.model import Entries, Member, Token
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import FormerNode, Restored
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm import saved_labels
 from nodeagent.steps.swarm.saved_labels import Place
 
-VACANT_S = 86400.0  # after which a new machine is nobody's heir
+MAX_UNASSIGNED_S = 86400.0  # after a restore; a machine that joins later replaces no node
 
 
-def seat(
+def assign_replacements(
     spec: NodeSpec,
     entries: Entries,
     members: Sequence[Member],
@@ -37,77 +38,95 @@ def seat(
     restored: Restored,
     now: float,
 ) -> list[Change]:
-    """Return what fills the places that can be filled now; `members` are the living ones."""
-    machines = {member.node_id for member in members}
-    back = [node for node in restored.vacant if node.machine in machines]
-    vacant = [node for node in restored.vacant if node not in back]
-    seated = [*restored.seated, *(node.machine for node in back)]
+    """Return the changes that assign new machines to former nodes, as far as possible now.
+
+    `members` are the live members of Consul.
+    """
+    live_ids = {member.node_id for member in members}
+    returned = [node for node in restored.unassigned if node.consul_id in live_ids]
+    unassigned = [node for node in restored.unassigned if node not in returned]
+    assigned = [*restored.assigned, *(node.consul_id for node in returned)]
     changes: list[Change] = []
-    newcomers = [member for member in members if member.node_id not in seated]
-    if abs(now - restored.at) > VACANT_S:  # the step `members` removes them, as any that are gone
-        vacant = []
-    for former, heir in list(pairs(vacant, newcomers)):
-        changes += _hand_over(spec, tokens, former, heir)
-        vacant.remove(former)
-        if heir is not None:
-            seated.append(heir.node_id)
-    if len(vacant) == len(restored.vacant):
+    new_members = [member for member in members if member.node_id not in assigned]
+    if abs(now - restored.at) > MAX_UNASSIGNED_S:  # the step `members` removes them as usual
+        unassigned = []
+    for former, replacement in list(match_replacements(unassigned, new_members)):
+        changes += _replacement_changes(spec, tokens, former, replacement)
+        unassigned.remove(former)
+        if replacement is not None:
+            assigned.append(replacement.node_id)
+    if len(unassigned) == len(restored.unassigned):
         return []
     key = Keys(spec.key_prefix).restored
-    new_record = replace(restored, vacant=tuple(vacant), seated=tuple(seated) if vacant else ())
-    reason = f"note which nodes are still missed: {', '.join(n.name for n in vacant) or 'none'}"
+    new_record = replace(
+        restored, unassigned=tuple(unassigned), assigned=tuple(assigned) if unassigned else ()
+    )
+    missing_names = ", ".join(node.name for node in unassigned) or "none"
+    reason = f"record which nodes are still missing: {missing_names}"
     return [
         *changes,
-        UpdateRecord(key, backup_records.dump(new_record), entries[key].index, reason),
+        UpdateRecord(key, records.dump(new_record), entries[key].index, reason),
     ]
 
 
-def pairs(
-    vacant: Sequence[FormerNode], newcomers: Sequence[Member]
+def match_replacements(
+    unassigned: Sequence[FormerNode], new_members: Sequence[Member]
 ) -> Iterator[tuple[FormerNode, Member | None]]:
-    """Yield former nodes with their heirs; None for a server more than the cluster has now."""
-    by_name = {member.name: member for member in newcomers}
-    for former in vacant:
+    """Yield each former node that can be matched now, with its replacement.
+
+    The replacement is None for a server if the new cluster has fewer servers than the old one.
+    """
+    by_name = {member.name: member for member in new_members}
+    for former in unassigned:
         if former.name in by_name:
             yield former, by_name[former.name]
-    taken_names = by_name.keys() & {former.name for former in vacant}
-    free_places = sorted((each for each in vacant if each.name not in taken_names), key=_in_order)
-    others = sorted((each for each in newcomers if each.name not in taken_names), key=_in_order)
-    former_workers = [each for each in free_places if not each.is_server]
+    taken_names = by_name.keys() & {former.name for former in unassigned}
+    unmatched = sorted(
+        (each for each in unassigned if each.name not in taken_names), key=_natural_sort_key
+    )
+    others = sorted(
+        (each for each in new_members if each.name not in taken_names), key=_natural_sort_key
+    )
+    former_workers = [each for each in unmatched if not each.is_server]
     workers = [each for each in others if not each.server]
     if len(workers) >= len(former_workers):
         yield from zip(former_workers, workers, strict=False)
-    # Consul has its first leader when all servers are there, so no more of them will come.
+    # Consul elects its first leader when all servers have joined, so no more will come.
     servers = (each for each in others if each.server)
-    for former in free_places:
+    for former in unmatched:
         if former.is_server:
             yield former, next(servers, None)
 
 
-def _in_order(node: FormerNode | Member) -> str:
-    """Return what sorts worker2 before worker10."""
+def _natural_sort_key(node: FormerNode | Member) -> str:
+    """Return a key that sorts worker2 before worker10."""
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), node.name)
 
 
-def _hand_over(
-    spec: NodeSpec, tokens: Mapping[str, Token], former: FormerNode, heir: Member | None
+def _replacement_changes(
+    spec: NodeSpec, tokens: Mapping[str, Token], former: FormerNode, replacement: Member | None
 ) -> Iterator[Change]:
-    """The step `members` does the rest: it gives nodes their places, and removes who has left."""
+    """Yield the changes that pass a former node's labels to its replacement, and retire it.
+
+    The step `members` does the rest: it applies the saved labels, and removes nodes that have left.
+    """
     keys = Keys(spec.key_prefix)
-    if heir is not None:
-        place = Place("", heir.node_id, former.labels, former.availability)
-        if not place.is_plain:
-            # Whatever the servers have noted of the heir meanwhile is in the Swarm, too.
-            reason = f"give {heir.name} the labels and the availability of the former {former.name}"
-            yield SetRecord(saved_labels.key(spec, heir.name), backup_records.dump(place), reason)
-    if former.entry and not former.is_server:  # so that its tasks are started elsewhere at once
-        yield RemoveSwarmNode(former.entry, f"the former {former.name}")
-    if heir is None or heir.name != former.name:
-        reason = f"note that {former.name} is gone for good"
-        yield SetRecord(keys.leaving(former.name), f"left {former.entry or 'none'}", reason)
+    if replacement is not None:
+        saved = Place("", replacement.node_id, former.labels, former.availability)
+        if not saved.is_plain:
+            # Labels that the servers have saved for the replacement meanwhile can be overwritten,
+            # because the Swarm has them, too.
+            name = replacement.name
+            reason = f"give {name} the labels and the availability of the former {former.name}"
+            yield SetRecord(saved_labels.key(spec, name), records.dump(saved), reason)
+    if former.swarm_node_id and not former.is_server:  # so that its tasks are rescheduled at once
+        yield RemoveSwarmNode(former.swarm_node_id, f"the former {former.name}")
+    if replacement is None or replacement.name != former.name:
+        reason = f"record that {former.name} is gone for good"
+        yield SetRecord(keys.leaving(former.name), f"left {former.swarm_node_id or 'none'}", reason)
         return
-    if former.is_server and not heir.server:
+    if former.is_server and not replacement.server:
         yield DeleteKeys((keys.server(former.name),), f"free the name {former.name}")
     for token in tokens.values():
-        if token.description in former.tokens:  # the heir's own is described otherwise
+        if token.description in former.tokens:  # the replacement's has another description
             yield DeleteToken(token.accessor, token.description)

@@ -1,4 +1,4 @@
-"""The changes by which a server restores its cluster; restore.py decides which comes when."""
+"""The changes by which a server restores its cluster; restore.py decides on their order."""
 
 from __future__ import annotations
 
@@ -9,21 +9,24 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.features.backups import retention
 from nodeagent.features.backups.contents import Backup
+from nodeagent.machine import records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records import backup_records
-from nodeagent.steps.records.backup_records import Claim, Index, Restored, Stored
+from nodeagent.steps.records.backup_records import BackupClaim, BackupIndex, Restored, StoredBackup
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm import mode
 
-# A worker's Consul may remember for 30 s that the empty cluster did not know its token.
-WORKERS_S = 60.0
+# How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
+# cluster did not know its token.
+WORKERS_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
 class RestoreConsul:
+    """Replace all of Consul's data by the backup's snapshot."""
+
     tools: BackupTools
     backup: Backup
 
@@ -35,8 +38,8 @@ class RestoreConsul:
 
 
 @dataclass(frozen=True)
-class EnterMembers:
-    """The snapshot has taken the new machines out of Consul's catalogue, and out of its DNS."""
+class RegisterMembers:
+    """Register the new machines again: the snapshot removed them from the catalogue and DNS."""
 
     tools: BackupTools
     members: tuple[Member, ...]
@@ -51,14 +54,14 @@ class EnterMembers:
 
 
 @dataclass(frozen=True)
-class CallWorkers:
-    """Bring the workers that are alive at these addresses into Consul: they know no new server."""
+class RejoinWorkers:
+    """Join the live workers at these addresses to Consul: they know none of the new servers."""
 
     tools: BackupTools
     addresses: tuple[str, ...]
 
     def __str__(self) -> str:
-        return "look for workers that have survived"
+        return "join the surviving workers to Consul"
 
     def apply(self, host: Host) -> None:
         present = {member.address for member in host.consul.members() if member.alive}
@@ -70,9 +73,9 @@ class CallWorkers:
 
 @dataclass(frozen=True)
 class RestoreSwarm:
-    """Start the Swarm, once the Engines of the workers that have survived knock here.
+    """Start the Swarm, once the Engines of the surviving workers try to connect to this server.
 
-    It gives up the tasks of any node that it has not heard of in its first 30 s (swarmkit
+    A Swarm gives up the tasks of any node that it has not heard from in its first 30 s (swarmkit
     manager/dispatcher, `markNodesUnknown`).
     """
 
@@ -85,18 +88,18 @@ class RestoreSwarm:
 
     def apply(self, host: Host) -> None:
         assert self.backup.store is not None
-        machines = {node.machine for node in self.backup.manifest.nodes if not node.is_server}
-        living = [member for member in host.consul.members() if member.alive]
-        survivors = [member.address for member in living if member.node_id in machines]
-        self.tools.await_callers(self.address, survivors, WORKERS_S)
+        worker_ids = {node.consul_id for node in self.backup.manifest.nodes if not node.is_server}
+        live_members = [member for member in host.consul.members() if member.alive]
+        survivors = [member.address for member in live_members if member.node_id in worker_ids]
+        self.tools.await_callers(self.address, survivors, WORKERS_TIMEOUT_S)
         directory = mode.data_root(host) / "swarm"
         swarm_spec = self.backup.listed["swarm"]["Spec"]
         self.tools.begin_swarm(directory, self.backup.store, swarm_spec, self.address)
 
 
 @dataclass(frozen=True)
-class Finish:
-    """Give the claim back and let all nodes go on, unless another server has the claim by now."""
+class FinishRestore:
+    """Release the claim and let all nodes continue, unless another server has taken it over."""
 
     tools: BackupTools
     spec: NodeSpec
@@ -104,32 +107,35 @@ class Finish:
     entries: Entries = field(repr=False)  # as they were read
 
     def __str__(self) -> str:
-        return "tell all nodes that the cluster is back"
+        return "mark the restore as complete for all nodes"
 
     def apply(self, host: Host) -> None:
         keys = Keys(self.spec.key_prefix)
         restored = replace(self.restored, is_done=True)
         claim_index = self.entries[keys.backup_claim].index
         host.consul.transact(
-            Op("cas", keys.backup_claim, backup_records.dump(Claim()), index=claim_index),
-            Op("set", keys.restored, backup_records.dump(restored)),
-            Op("set", keys.backup_index, backup_records.dump(self._first_index(host))),
+            Op("cas", keys.backup_claim, records.dump(BackupClaim()), index=claim_index),
+            Op("set", keys.restored, records.dump(restored)),
+            Op("set", keys.backup_index, records.dump(self._first_index(host))),
         )
 
-    def _first_index(self, host: Host) -> Index:
-        """The file is the first of the new servers' backups; it came from outside the cluster."""
+    def _first_index(self, host: Host) -> BackupIndex:
+        """Store the restored file as the new cluster's first backup, and return the index.
+
+        It counts as sent, because it came from outside the cluster.
+        """
         sha256, taken_at = self.restored.sha256, self.restored.taken_at
         name = retention.file_name(self.spec.cluster, taken_at, sha256)
         path = paths.BACKUPS / name
         host.files.make_private_directory(paths.BACKUPS)
         host.web.fetch(str(paths.RESTORE_FILES / sha256), path, sha256, lambda: None)
-        first = Stored(name, sha256, self.tools.size(path), is_sent=True)
-        return Index((first,), taken_at=taken_at, sent_at=taken_at)
+        first = StoredBackup(name, sha256, self.tools.size(path), is_sent=True)
+        return BackupIndex((first,), taken_at=taken_at, sent_at=taken_at)
 
 
 @dataclass(frozen=True)
 class SetRecord:
-    """Write one key of the cluster's record, whoever has written it since."""
+    """Write one of the cluster's keys in Consul unconditionally, without compare-and-set."""
 
     key: str
     value: str

@@ -1,6 +1,7 @@
-"""One service, secret, config or network out of a backup, into a Swarm that runs.
+"""Restores one service, secret, config or network from a backup into a running Swarm.
 
-What is there stays as it is. A service brings along what it uses and the Swarm lacks.
+Objects that exist are left as they are. With a service, the objects that it uses are restored, too,
+if the Swarm lacks them.
 """
 
 from __future__ import annotations
@@ -11,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from nodeagent.errors import RefusedError
-from nodeagent.features.backups.contents import Backup, by_name, date
+from nodeagent.features.backups.contents import Backup, format_time, index_by_name
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_store import SwarmStore
 
-_OF_NETWORK = (
+_NETWORK_KEYS = (
     "Name",
     "Driver",
     "EnableIPv6",
@@ -26,82 +27,94 @@ _OF_NETWORK = (
     "Labels",
     "Scope",
 )
-_GIVEN_BY_SWARM = (
-    "com.docker.network.driver.overlay.vxlanid_list"  # another network may have it now
-)
+# The Swarm assigns the VXLAN id, and another network may have it by now.
+_VXLAN_ID_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 
 
 def bring_back(
-    kind: str, name: str, backup: Backup, tools: BackupTools, say: Callable[[str], None]
+    kind: str, name: str, backup: Backup, tools: BackupTools, report: Callable[[str], None]
 ) -> None:
-    """Raises RefusedError where the backup lacks it or the Swarm has it, and HostError."""
+    """Create an object as the backup has it; `report` gets a line for each that is created.
+
+    Raises RefusedError if the backup lacks the object or the Swarm has it, and HostError.
+    """
     present = tools.swarm_contents()
-    if name in by_name(present, kind):
+    if name in index_by_name(present, kind):
         raise RefusedError(
             f"the Swarm has a {kind} {name}: remove it first, if it is to be replaced"
         )
     if backup.store is None or name not in backup.named(kind):
-        taken = date(backup.manifest.taken_at)
+        taken = format_time(backup.manifest.taken_at)
         raise RefusedError(f"the backup from {taken} has no {kind} {name}: try an older one")
-    _Return(backup, backup.store, present, tools, say).id_of(kind, name)
+    _ObjectRestorer(backup, backup.store, present, tools, report).ensure_object(kind, name)
 
 
 @dataclass
-class _Return:
+class _ObjectRestorer:
+    """Creates objects of a backup, and first those that they depend on."""
+
     backup: Backup
     store: SwarmStore
-    present: JsonObject
+    present: JsonObject  # what the Swarm has, as `BackupTools.swarm_contents` lists it
     tools: BackupTools
-    say: Callable[[str], None]
+    report: Callable[[str], None]
 
-    def id_of(self, kind: str, name: str) -> str:
-        """Return the id that an object has now, after creating it if it is not there."""
-        existing = by_name(self.present, kind).get(name)
+    def ensure_object(self, kind: str, name: str) -> str:
+        """Return the id that an object has in the Swarm, after creating it if it is missing."""
+        existing = index_by_name(self.present, kind).get(name)
         if existing is not None:
-            return _id(existing)
+            return _object_id(existing)
         saved = self.backup.named(kind)[name]
-        account = ""
+        registry_auth = ""
         if kind == "network":
-            definition = self._network(saved)
+            definition = self._network_definition(saved)
         elif kind == "service":
-            definition = self._service(saved["Spec"])
-            account = self.store.registry_account(_id(saved))
+            definition = self._service_definition(saved["Spec"])
+            registry_auth = self.store.registry_account(_object_id(saved))
         else:
-            data = base64.b64encode(self.store.data(kind, _id(saved))).decode()
+            data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
             definition = {**saved["Spec"], "Data": data}
-        id_ = self.tools.swarm_create(kind, definition, account)
+        id_ = self.tools.swarm_create(kind, definition, registry_auth)
         self.present[kind] = [*self.present[kind], {"ID": id_, "Name": name}]
-        self.say(f"{kind} {name} is back, as it was on {date(self.backup.manifest.taken_at)}")
+        self.report(
+            f"{kind} {name} is back, as it was on {format_time(self.backup.manifest.taken_at)}"
+        )
         return id_
 
-    def _network(self, saved: JsonObject) -> JsonObject:
-        definition = {key: saved[key] for key in _OF_NETWORK if key in saved}
+    def _network_definition(self, saved: JsonObject) -> JsonObject:
+        """Return the request that creates a network, without what the Swarm had assigned to it."""
+        definition = {key: saved[key] for key in _NETWORK_KEYS if key in saved}
         options = saved.get("Options") or {}
-        definition["Options"] = {key: options[key] for key in options if key != _GIVEN_BY_SWARM}
-        if self.store.has_own_subnet(_id(saved)):
+        definition["Options"] = {key: options[key] for key in options if key != _VXLAN_ID_OPTION}
+        if self.store.has_own_subnet(_object_id(saved)):
             definition["IPAM"] = saved["IPAM"]
         if (saved.get("ConfigFrom") or {}).get("Network"):
             definition["ConfigFrom"] = saved["ConfigFrom"]
         return definition
 
-    def _service(self, saved: JsonObject) -> JsonObject:
-        """Return a service's spec with the ids that its secrets, configs and networks have now."""
+    def _service_definition(self, saved: JsonObject) -> JsonObject:
+        """Return a service's spec with the present ids of its secrets, configs and networks.
+
+        Those that are missing are created.
+        """
         definition = copy.deepcopy(saved)
         task = definition["TaskTemplate"]
         container = task.get("ContainerSpec") or {}
         for secret in container.get("Secrets") or ():
-            secret["SecretID"] = self.id_of("secret", secret["SecretName"])
+            secret["SecretID"] = self.ensure_object("secret", secret["SecretName"])
         for config in container.get("Configs") or ():
-            config["ConfigID"] = self.id_of("config", config["ConfigName"])
-        names = {_id(network): name for name, network in self.backup.named("network").items()}
-        # Old clients name them beside the task's template, where Engine 29 ignores them.
+            config["ConfigID"] = self.ensure_object("config", config["ConfigName"])
+        names = {
+            _object_id(network): name for name, network in self.backup.named("network").items()
+        }
+        # Old clients put networks outside the task template, where Engine 29 ignores them.
         deprecated = definition.pop("Networks", None)
         task["Networks"] = task.get("Networks") or deprecated or []
         for attachment in task["Networks"]:
-            if attachment["Target"] in names:  # `host` and `bridge` are not listed, and never go
-                attachment["Target"] = self.id_of("network", names[attachment["Target"]])
+            if attachment["Target"] in names:  # `host` and `bridge` are unlisted and permanent
+                attachment["Target"] = self.ensure_object("network", names[attachment["Target"]])
         return definition
 
 
-def _id(listed: JsonObject) -> str:
+def _object_id(listed: JsonObject) -> str:
     return str(listed.get("ID") or listed["Id"])

@@ -1,6 +1,7 @@
-"""The backup that a cluster is restored from, checked before anything is touched.
+"""Opens and checks the backup that a cluster is restored from, before anything is changed.
 
-It is checked twice: on the owner's computer, where he reads the refusal, and on each new server.
+It is checked twice: on the owner's computer, where they see a refusal at once, and on each new
+server.
 """
 
 from __future__ import annotations
@@ -30,9 +31,8 @@ class Source:
     path: Path
     sha256: str
     backup: Backup
-    keys: (
-        ServerSecrets | None
-    )  # for the new machines: the owner's, or the backup's if those are newer
+    # For the new machines: the owner's secrets, or the backup's if those are newer.
+    keys: ServerSecrets | None
 
 
 def open_here(
@@ -56,8 +56,8 @@ def open_on_server(
     sha256 = spec.restore.sha256 or ""
     path = paths.RESTORE_FILES / sha256
     if not host.files.exists(path) or tools.digest(path) != sha256:
-        _fetch(spec, host, path, servers)
-    keys = create.own_secrets(spec, host)
+        _fetch_backup(spec, host, path, servers)
+    keys = create.load_node_secrets(spec, host)
     backup = contents.read(tools, path, contents.key_of(keys, host.pki))
     _check_cluster(backup, spec.cluster)
     if isinstance(keys, ServerSecrets) and _newer_keys(backup, keys, host.pki):
@@ -65,11 +65,12 @@ def open_on_server(
             "the cluster's keys were rotated after this machine's were made: create the machines "
             "again from what `nodeagent user-data CLUSTER.yaml --restore FILE` writes"
         )
-    _check_programs(spec, host, backup)
+    _check_compatibility(spec, host, backup)
     return backup
 
 
-def _fetch(spec: NodeSpec, host: Host, path: Path, servers: Sequence[str]) -> None:
+def _fetch_backup(spec: NodeSpec, host: Host, path: Path, servers: Sequence[str]) -> None:
+    """Download the backup from another server, or else from `restore.archive` of the spec."""
     try:
         fetch_from_servers(host, servers, path.name, path, lambda: None)
     except HostError:
@@ -81,15 +82,16 @@ def _fetch(spec: NodeSpec, host: Host, path: Path, servers: Sequence[str]) -> No
 
 
 def _check_cluster(backup: Backup, cluster: str) -> None:
-    own_name = backup.manifest.cluster
-    if own_name != cluster:
+    backup_cluster = backup.manifest.cluster
+    if backup_cluster != cluster:
         raise RefusedError(
-            f"the backup is of cluster {own_name}, not of {cluster}: call this one {own_name}"
+            f"the backup is of cluster {backup_cluster}, not of {cluster}: "
+            f"call this one {backup_cluster}"
         )
 
 
 def _newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerSecrets | None:
-    """Return the keys in a backup if they were rotated since these."""
+    """Return the secrets in a backup if they were rotated after `keys`; else None."""
     if keys is None:
         return None
     saved = secrets.parse(backup.secrets, "the backup's secrets.json", "server", pki)
@@ -97,8 +99,8 @@ def _newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerS
     return saved if saved.serial > keys.serial else None
 
 
-def _check_programs(spec: NodeSpec, host: Host, backup: Backup) -> None:
-    """Refuse an older Consul, which would crash, and the other kind of Swarm."""
+def _check_compatibility(spec: NodeSpec, host: Host, backup: Backup) -> None:
+    """Refuse a Consul older than the backup's, which would crash, and the other kind of Swarm."""
     agent = host.consul.self()
     if agent is None:
         raise HostError("ask for the version of", "Consul", "it does not run")

@@ -1,7 +1,7 @@
-"""Which backups a node keeps, and when there is work to do for them.
+"""The retention and the schedule of backups: which a node keeps, and when work is due.
 
-Each node decides by the files that it has, and never by what Consul lacks: a Consul that has lost
-its data, or got older data back, costs no backup.
+Each node decides by the files that it has, never by what is missing in Consul. So no backup is
+deleted because Consul has lost its data or was restored to older data.
 """
 
 from __future__ import annotations
@@ -12,30 +12,31 @@ import time
 from collections.abc import Collection, Mapping
 
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.backup_records import Index, Stored
+from nodeagent.steps.records.backup_records import BackupIndex, StoredBackup
 
-#: The last one of so many days, weeks and months stays, and so many of the very last. Where the
-#: size does not allow all, they count in this order.
+#: Pairs of a period, as a format of strftime, and a count. The newest backup of each of the last 7
+#: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
+#: allow all of them, they have priority in this order.
 PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
-AGAIN_S = 300.0  # after a failure
-SEND = "backups.send"  # in `Index.failures`, as the next one
-BEFORE = "backups.before"
-_TIME = "%Y%m%dT%H%M%SZ"
-_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
+RETRY_S = 300.0  # after a failure
+SEND_COMMAND = "backups.send"  # this and the next are keys of `BackupIndex.failures`
+BEFORE_COMMAND = "backups.before"
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+_FILE_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
 
 
 def file_name(cluster: str, taken_at: float, sha256: str) -> str:
-    return f"{cluster}-{time.strftime(_TIME, time.gmtime(taken_at))}{ending(sha256)}"
+    return f"{cluster}-{time.strftime(_TIME_FORMAT, time.gmtime(taken_at))}{name_suffix(sha256)}"
 
 
-def ending(sha256: str) -> str:
-    """Return how the name of the file with this digest ends."""
+def name_suffix(sha256: str) -> str:
+    """Return the end of the name of the backup file with this SHA-256."""
     return f"-{sha256[:12]}.backup"
 
 
 def taken_at(name: str) -> float | None:
-    """Return when a backup was taken; None for a name that is no backup's."""
-    match = _NAME.fullmatch(name)
+    """Return when a backup was taken, in s since 1970; None if the name is not a backup's."""
+    match = _FILE_NAME.fullmatch(name)
     if match is None:
         return None
     digits = re.findall(r"^\d{4}|\d\d", match[1])
@@ -45,68 +46,76 @@ def taken_at(name: str) -> float | None:
         return None
 
 
-def backups_among(names: Collection[str]) -> list[str]:
-    """Return the names that are backups', the oldest first."""
+def backup_names(names: Collection[str]) -> list[str]:
+    """Return those of these file names that are backups, the oldest first."""
     times = {name: taken_at(name) for name in names}
     return [name for _, name in sorted((at, name) for name, at in times.items() if at is not None)]
 
 
-def kept(sizes: Mapping[str, int], most_bytes: int) -> set[str]:
-    """Return which of these backups stay; the newest does, however large it is."""
-    newest_first = backups_among(sizes)[::-1]
-    by_worth: list[str] = []
+def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
+    """Return the names of the backups to keep; the newest is kept however large it is."""
+    newest_first = backup_names(sizes)[::-1]
+    by_priority: list[str] = []
     for pattern, count in PERIODS:
-        last_of: dict[str, str] = {}
+        newest_by_period: dict[str, str] = {}
         for name in newest_first:
-            last_of.setdefault(time.strftime(pattern, time.gmtime(taken_at(name))), name)
-        by_worth += list(last_of.values())[:count]
-    staying: set[str] = set()
+            newest_by_period.setdefault(time.strftime(pattern, time.gmtime(taken_at(name))), name)
+        by_priority += list(newest_by_period.values())[:count]
+    retained_names: set[str] = set()
     total_bytes = 0
-    for name in dict.fromkeys(by_worth):
+    for name in dict.fromkeys(by_priority):
         total_bytes += sizes[name]
-        if staying and total_bytes > most_bytes:
+        if retained_names and total_bytes > max_bytes:
             break
-        staying.add(name)
-    return staying
+        retained_names.add(name)
+    return retained_names
 
 
-def is_keeper(spec: NodeSpec, node: str, index: Index) -> bool:
-    return spec.is_server or node in index.keepers
+def is_replica_holder(spec: NodeSpec, node: str, index: BackupIndex) -> bool:
+    """Whether a node stores copies of the backups: all servers do, and a few workers."""
+    return spec.is_server or node in index.replica_holders
 
 
-def to_copy(spec: NodeSpec, index: Index, here: Collection[str]) -> list[Stored]:
-    """Return the cluster's backups that a keeper lacks and would keep, the newest first."""
-    lacking = [each for each in reversed(index.backups) if each.name not in here]
-    if not lacking:
+def backups_to_copy(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str]
+) -> list[StoredBackup]:
+    """Return the backups that a replica holder lacks and would keep, the newest first."""
+    missing = [each for each in reversed(index.backups) if each.name not in local_names]
+    if not missing:
         return []
-    sizes = dict.fromkeys(here, 0) | {each.name: each.size for each in index.backups}
-    staying = kept(sizes, spec.backups.size_bytes)
-    return [each for each in lacking if each.name in staying]
+    sizes = dict.fromkeys(local_names, 0) | {each.name: each.size for each in index.backups}
+    retained_names = retained(sizes, spec.backups.size_bytes)
+    return [each for each in missing if each.name in retained_names]
 
 
-def spare_copies(index: Index, here: Collection[str]) -> list[str]:
-    """Return what a former keeper can remove: all, once the cluster has a newer one."""
-    names = backups_among(here)
-    if not names or not index.keepers or index.taken_at <= (taken_at(names[-1]) or 0.0):
+def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[str]:
+    """Return what a former replica holder can remove: all, once the cluster has a newer backup."""
+    names = backup_names(local_names)
+    if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
         return []
     return names
 
 
-def is_to_take(spec: NodeSpec, node: str, index: Index, now: float) -> bool:
-    """Whether this node is to take a backup. A time in the future was that of a wrong clock."""
+def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
+    """Whether this node is to take a backup.
+
+    A last backup far in the future was taken with a wrong clock, and counts as old.
+    """
     every_s = spec.backups.every_s
     if not spec.is_server or not every_s or _has_just_failed(index, node, now):
         return False
     return abs(now - index.taken_at) >= every_s
 
 
-def to_send(spec: NodeSpec, index: Index, here: Collection[str], now: float) -> list[Stored]:
-    """Return the backups that this node is to give to the owner's command, the oldest first."""
-    if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND, now):
+def backups_to_send(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
+) -> list[StoredBackup]:
+    """Return the backups for which this node is to run `backups.send`, the oldest first."""
+    if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND_COMMAND, now):
         return []
-    return [each for each in index.backups if not each.is_sent and each.name in here]
+    return [each for each in index.backups if not each.is_sent and each.name in local_names]
 
 
-def _has_just_failed(index: Index, name: str, now: float) -> bool:
+def _has_just_failed(index: BackupIndex, name: str, now: float) -> bool:
     failure = index.failures.get(name)
-    return failure is not None and abs(now - failure.at) < AGAIN_S
+    return failure is not None and abs(now - failure.at) < RETRY_S

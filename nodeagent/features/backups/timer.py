@@ -1,6 +1,7 @@
-"""When the agent has backups taken, copied and sent, by a process that ends again.
+"""Starts the job that takes, copies and sends backups, in a transient unit, when work is due.
 
-The agent itself only reads their record once a round, and passes it on to `status` and `diagnose`.
+The agent itself only reads the backup index once a round, and writes a summary of it for `status`
+and `diagnose`.
 """
 
 from __future__ import annotations
@@ -10,16 +11,17 @@ from nodeagent.converge.background_job import BackgroundJob
 from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.converge.cycle import Cycle
 from nodeagent.features.backups import retention
+from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import wait_for_restore
-from nodeagent.steps.records import backup_records
-from nodeagent.steps.records.backup_records import Index, Restored, Summary
+from nodeagent.steps.records.backup_records import BackupIndex, Restored, Summary
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm.node_labels import GIVEN_LABEL
 
-FIRST_S = 600.0  # for which a new cluster is ready before its first backup: it is empty at first
+# A new cluster is empty at first, so its first backup waits until it has been ready for so long.
+FIRST_BACKUP_DELAY_S = 600.0
 BACKUP = StartTransientUnit(
     paths.BACKUP_UNIT,
     "take, copy and send backups",
@@ -29,16 +31,17 @@ BACKUP = StartTransientUnit(
 
 
 class BackupTimer:
-    """Starts the job when something is due; for the same work again only after a while."""
+    """Starts the job when a task is due; for the same task again only after an interval."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self._backup_job = BackgroundJob(host, BACKUP, retention.AGAIN_S)
+        self._backup_job = BackgroundJob(host, BACKUP, retention.RETRY_S)
         self._restore_job = BackgroundJob(host, wait_for_restore.RESTORE)
         self._ready_since: float | None = None  # in s since 1970
-        self._started_for: tuple[str, Index] | None = None
+        self._started_for: tuple[str, BackupIndex] | None = None  # the task and the index
 
     def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
+        """Write the summary, and start the backup job or the restore job if one has work."""
         if not (cycle.is_ready or cycle.paused):
             return
         host = self.host
@@ -46,51 +49,54 @@ class BackupTimer:
         self._ready_since = self._ready_since or now
         keys = Keys(spec.key_prefix)
         entries = host.consul.get(keys.backups)
-        index = Index.parse(entries.get(keys.backup_index, ABSENT).value)
+        index = BackupIndex.parse(entries.get(keys.backup_index, ABSENT).value)
         restored = Restored.parse(entries.get(keys.restored, ABSENT).value)
-        summary = backup_records.dump(summarise(spec, index, restored, self._ready_since))
+        summary = records.dump(summarise(spec, index, restored, self._ready_since))
         if summary != host.files.read(paths.BACKUP_SUMMARY):
             host.files.write(paths.BACKUP_SUMMARY, summary, 0o644)
         if cycle.paused:
             return
-        if spec.is_server and restored and restored.vacant:
+        if spec.is_server and restored and restored.unassigned:
             is_ours = (
                 wait_for_restore.seating_server(restored, host.consul.members())
                 == host.network.hostname()
             )
-            if is_ours:  # the process has ended with a reboot, say
+            if is_ours:  # the job may have ended, for example with a reboot
                 self._restore_job.start()
-        due = self._due(spec, index, now, now - self._ready_since)
-        if due and self._backup_job.start(is_urgent=(due, index) != self._started_for):
-            self._started_for = (due, index)
+        task = self._due_task(spec, index, now, now - self._ready_since)
+        if task and self._backup_job.start(is_urgent=(task, index) != self._started_for):
+            self._started_for = (task, index)
 
-    def _due(self, spec: NodeSpec, index: Index, now: float, ready_s: float) -> str:
-        """Return what is to be done, in a word; "" for nothing."""
+    def _due_task(self, spec: NodeSpec, index: BackupIndex, now: float, ready_s: float) -> str:
+        """Return the name of the task that is due; "" if there is none."""
         node = self.host.network.hostname()
-        is_too_early = not index.taken_at and ready_s < min(FIRST_S, spec.backups.every_s)
-        if retention.is_to_take(spec, node, index, now) and not is_too_early:
+        is_too_early = not index.taken_at and ready_s < min(
+            FIRST_BACKUP_DELAY_S, spec.backups.every_s
+        )
+        if retention.is_backup_due(spec, node, index, now) and not is_too_early:
             return "take"
         files = self.host.files
         if files.exists(paths.BACKUP_WORK) and not files.is_held(paths.BACKUP_LOCK):
             return "tidy"
         if not index.backups:
             return ""
-        here = files.names(paths.BACKUPS)
-        if retention.to_send(spec, index, here, now):
+        local_names = files.names(paths.BACKUPS)
+        if retention.backups_to_send(spec, index, local_names, now):
             return "send"
-        if not retention.is_keeper(spec, node, index):
-            return "drop" if retention.spare_copies(index, here) else ""
-        return "copy" if retention.to_copy(spec, index, here) else ""
+        if not retention.is_replica_holder(spec, node, index):
+            return "drop" if retention.obsolete_copies(index, local_names) else ""
+        return "copy" if retention.backups_to_copy(spec, index, local_names) else ""
 
 
 def summarise(
-    spec: NodeSpec, index: Index, restored: Restored | None, ready_since: float
+    spec: NodeSpec, index: BackupIndex, restored: Restored | None, ready_since: float
 ) -> Summary:
-    vacant = []
-    for node in restored.vacant if restored else ():
+    """Return what any user of this node may know about the backups."""
+    unassigned = []
+    for node in restored.unassigned if restored else ():
         pairs = [f"{name}={value}" for name, value in node.labels.items() if name != GIVEN_LABEL]
         if pairs:
-            vacant.append(f"{node.name} ({', '.join(pairs)})")
+            unassigned.append(f"{node.name} ({', '.join(pairs)})")
     return Summary(
         every_s=spec.backups.every_s,
         since=index.taken_at or ready_since,
@@ -98,15 +104,15 @@ def summarise(
         sent_at=index.sent_at,
         tried_at=max([index.taken_at, *(failure.at for failure in index.failures.values())]),
         has_command=spec.backups.send is not None,
-        trouble=", ".join(map(_trouble, sorted(index.failures))),
-        vacant=", ".join(vacant),
+        trouble=", ".join(map(_describe_failure, sorted(index.failures))),
+        unassigned=", ".join(unassigned),
     )
 
 
-def _trouble(name: str) -> str:
-    """Say what has failed. How is for root alone: the owner's command may have printed anything."""
+def _describe_failure(name: str) -> str:
+    """Say what has failed, but not why: a command's output may be confidential."""
     return (
         f"{name} has failed"
-        if name in (retention.BEFORE, retention.SEND)
+        if name in (retention.BEFORE_COMMAND, retention.SEND_COMMAND)
         else f"{name} could take none"
     )

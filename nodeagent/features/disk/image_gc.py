@@ -1,11 +1,11 @@
-"""The step `room`: when the disk runs short, images go that the Swarm brought and needs no more.
+"""Image garbage collection, the step `room`: frees disk space by removing the Swarm's old images.
 
-An image goes only if the Swarm has brought it (origins.py), no container has it, and no service
-names it, now or after a rollback. A manager looks at the services itself, and a worker asks
-(questions.py). Without a fresh answer nothing is removed.
+An image is removed only if the Swarm has pulled it (image_origins.py), no container uses it, and no
+service names it, now or after a rollback. A manager lists the services itself, and a worker queries
+the servers (in_use_query.py). Without a recent answer nothing is removed.
 
-The step never waits and never blocks: a node that is short of space is still ready. With
-`keep_free: never` it still notes whose each image is, which could not be told later.
+The step never waits and never blocks: a node that is short of disk space is still ready. With
+`keep_free: never` it still records the origin of each image, which cannot be determined later.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, change, done
 from nodeagent.features.disk import image_origins, image_ref_hashes, in_use_query
-from nodeagent.features.disk.image_origins import Origins
-from nodeagent.features.disk.image_ref_hashes import Marks
-from nodeagent.features.disk.in_use_query import Question
+from nodeagent.features.disk.image_origins import ImageOrigins
+from nodeagent.features.disk.image_ref_hashes import RefHashes
+from nodeagent.features.disk.in_use_query import InUseQuery
 from nodeagent.features.drain import workloads
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry
@@ -28,15 +28,15 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import data_disks
 from nodeagent.steps.records.kv_keys import Keys
 
-ASK_AGAIN_S = 300.0  # about images that services needed: each question wakes all servers
-MAX_ASKED = 200  # images in one question, which keeps it below `questions.MAX_CHARACTERS`
-MAX_REMOVED = 10  # images, before the age of the answer is looked at again
-MAX_NAMED = 5  # images in one sentence
+QUERY_INTERVAL_S = 300.0  # for images that services needed: each query wakes all servers
+MAX_QUERIED = 200  # images in one query, which keeps it below `in_use_query.MAX_CHARACTERS`
+MAX_REMOVED = 10  # images, before the age of the answer is checked again
+MAX_NAMED = 5  # images in one message
 
 
 @dataclass(frozen=True)
 class RemoveImage:
-    """Remove an image from the user's Engine, unless somebody has taken it up meanwhile."""
+    """Remove an image from the user's Engine, unless it has come into use meanwhile."""
 
     image: StoredImage
 
@@ -48,172 +48,178 @@ class RemoveImage:
 
 
 @dataclass(frozen=True)
-class NoteOrigins:
-    """Remember who has brought each image."""
+class RecordOrigins:
+    """Record for each image whether the Swarm has pulled it."""
 
-    noted: Origins = field(repr=False)
+    origins: ImageOrigins = field(repr=False)
 
     def __str__(self) -> str:
-        return "note which images the Swarm has brought"
+        return "record which images the Swarm has pulled"
 
     def apply(self, host: Host) -> None:
-        host.files.write(image_origins.FILE, self.noted.dump(), 0o600)
+        host.files.write(image_origins.FILE, self.origins.dump(), 0o600)
 
 
 @dataclass(frozen=True, kw_only=True)
-class RoomState:
+class ImageGcState:
     """What a member of a native Swarm knows of its images."""
 
     node: str
     now: float  # in s since 1970
     store: ImageStore
-    noted: Origins
-    own_question: Entry = ABSENT
-    open_questions: Mapping[str, Entry] = field(default_factory=dict)  # that a manager is to answer
-    in_use: Marks | None = None  # by services; a manager lists them when it has a use for that
+    origins: ImageOrigins
+    own_query: Entry = ABSENT
+    open_queries: Mapping[str, Entry] = field(default_factory=dict)  # by node; only on a manager
+    in_use: RefHashes | None = None  # by services; only on a manager that needs to know
 
 
-def observe(spec: NodeSpec, host: Host) -> RoomState | None:
+def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
     """Return None outside a native Swarm."""
     info = host.engine.info()
     if info is None or info.swarm.state != "active":
         return None
     keys = Keys(spec.key_prefix)
     node = host.network.hostname()
-    own_key = in_use_query.key_of(keys, node)
+    own_key = in_use_query.query_key(keys, node)
     containerd_root = data_disks.root_of_containerd(host.files.read(data_disks.CONTAINERD_CONFIG))
-    noted = Origins.parse(host.files.read(image_origins.FILE))
-    state = RoomState(
+    origins = ImageOrigins.parse(host.files.read(image_origins.FILE))
+    state = ImageGcState(
         node=node,
-        store=host.engine_images.store(containerd_root, noted.judged),
-        noted=noted,
-        own_question=host.consul.get(own_key).get(own_key, ABSENT),
+        store=host.engine_images.store(containerd_root, origins.classified_ids),
+        origins=origins,
+        own_query=host.consul.get(own_key).get(own_key, ABSENT),
         now=host.clock.now(),  # last: the calls above may have taken long
     )
     if not (spec.is_server and info.swarm.is_manager):
         return state
-    entries = host.consul.get(in_use_query.prefix_of_all(keys))
-    state = replace(state, open_questions=in_use_query.unanswered(keys, entries))
-    if state.open_questions or _in_doubt(spec, state):
-        # Last of all: a service that has brought one of these images is then on the list.
+    entries = host.consul.get(in_use_query.nodes_prefix(keys))
+    state = replace(state, open_queries=in_use_query.unanswered(keys, entries))
+    if state.open_queries or _images_to_query(spec, state):
+        # This comes last, so that the list has every service that has pulled one of these images.
         services = host.engine.swarm_services()
         with_records = workloads.collect(services, (), keys, host.consul.get(keys.moves))
         state = replace(state, in_use=image_ref_hashes.of_services(with_records))
     return state
 
 
-def diff(spec: NodeSpec, state: RoomState | None) -> Plan:
+def diff(spec: NodeSpec, state: ImageGcState | None) -> Plan:
     if state is None:
         return done("images are removed only in a native Swarm")
     keys = Keys(spec.key_prefix)
-    answers = in_use_query.answers(keys, state.open_questions, state.in_use or Marks())
-    own_plan = _own_plan(spec, state)
-    changes = (*answers, *own_plan.changes)
-    return change(*changes) if changes else own_plan
+    answers = in_use_query.answers(keys, state.open_queries, state.in_use or RefHashes())
+    local_plan = _plan_local_images(spec, state)
+    changes = (*answers, *local_plan.changes)
+    return change(*changes) if changes else local_plan
 
 
-def _own_plan(spec: NodeSpec, state: RoomState) -> Plan:
-    """Remove what may go, or else ask. A note comes last, for on a full disk it fails."""
-    key = in_use_query.key_of(Keys(spec.key_prefix), state.node)
-    doubtful = _in_doubt(spec, state)
-    if not doubtful and state.own_question != ABSENT:
-        return change(DeleteKeys((key,), "withdraw the question about this node's images"))
+def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
+    """Remove this node's unneeded images, or query which they are.
+
+    The origins are recorded last, because that fails on a full disk.
+    """
+    key = in_use_query.query_key(Keys(spec.key_prefix), state.node)
+    to_query = _images_to_query(spec, state)
+    if not to_query and state.own_query != ABSENT:
+        return change(DeleteKeys((key,), "withdraw the query about this node's images"))
 
     store = state.store
-    question = _question_about(doubtful, state)
-    present = _origins_now(state.noted, store, question, state.now)
-    unused = present.unused(store.images)
+    query = _covering_query(to_query, state)
+    new_origins = _updated_origins(state.origins, store, query, state.now)
+    unused = new_origins.unused(store.images)
     changes: list[Change] = []
-    if question is not None and question.allows_removal(state.now):
-        unneeded = [image for image in unused if question.is_unneeded(image)]
-        changes += _removals(unneeded[:MAX_REMOVED], _lacking_bytes(spec, store))
-    if doubtful and _is_to_ask(question, doubtful, state.now):
-        text = Question(int(state.now), image_ref_hashes.of_images(doubtful)).dump()
-        reason = f"ask the servers whether a service needs {_names(doubtful)}"
-        changes.append(UpdateRecord(key, text, state.own_question.index, reason))
-    if present != state.noted:
-        changes.append(NoteOrigins(present))
+    if query is not None and query.allows_removal(state.now):
+        unneeded = [image for image in unused if query.is_unneeded(image)]
+        changes += _removals(unneeded[:MAX_REMOVED], _shortfall_bytes(spec, store))
+    if to_query and _needs_new_query(query, to_query, state.now):
+        text = InUseQuery(int(state.now), image_ref_hashes.hash_images(to_query)).dump()
+        reason = f"ask the servers whether a service needs {_format_names(to_query)}"
+        changes.append(UpdateRecord(key, text, state.own_query.index, reason))
+    if new_origins != state.origins:
+        changes.append(RecordOrigins(new_origins))
     if changes:
         return change(*changes)
 
-    is_unanswered = question is not None and question.needed is None
+    is_unanswered = query is not None and query.needed is None
     summary = _summary(spec, store, unused, is_unanswered=is_unanswered)
-    return done(summary, is_pending=question is not None and question.is_awaited(state.now))
+    return done(summary, is_pending=query is not None and query.is_awaited(state.now))
 
 
-def _origins_now(
-    noted: Origins, store: ImageStore, question: Question | None, now: float
-) -> Origins:
-    """Judge the new images; those that the servers do not explain in time stay for good."""
-    if question is None or question.is_awaited(now):
-        return noted.updated(store.images)
-    return noted.updated(store.images, question.asked, question.needed or Marks())
+def _updated_origins(
+    origins: ImageOrigins, store: ImageStore, query: InUseQuery | None, now: float
+) -> ImageOrigins:
+    """Classify the new images. One for which no server answers in time is never removed."""
+    if query is None or query.is_awaited(now):
+        return origins.updated(store.images)
+    return origins.updated(store.images, query.hashes, query.needed or RefHashes())
 
 
-def _lacking_bytes(spec: NodeSpec, store: ImageStore) -> float:
-    """Return how much less is free than the spec wants; 0 or less where there is room."""
+def _shortfall_bytes(spec: NodeSpec, store: ImageStore) -> float:
+    """Return how much less is free than the spec wants; 0 or less if enough is free."""
     return spec.disk.free_share * store.size_bytes - store.free_bytes
 
 
-def _in_doubt(spec: NodeSpec, state: RoomState) -> list[StoredImage]:
-    """Return the images of which this node has to know whether a service needs them."""
+def _images_to_query(spec: NodeSpec, state: ImageGcState) -> list[StoredImage]:
+    """Return the images for which this node has to know whether a service needs them."""
     store = state.store
-    present = state.noted.updated(store.images)
-    images = present.undecided(store.images)
-    if _lacking_bytes(spec, store) > 0:
-        images += present.unused(store.images)
-    return images[:MAX_ASKED]
+    new_origins = state.origins.updated(store.images)
+    images = new_origins.unclassified(store.images)
+    if _shortfall_bytes(spec, store) > 0:
+        images += new_origins.unused(store.images)
+    return images[:MAX_QUERIED]
 
 
-def _question_about(images: Sequence[StoredImage], state: RoomState) -> Question | None:
-    """Return the question that covers all these images, if any; a manager answers its own."""
+def _covering_query(images: Sequence[StoredImage], state: ImageGcState) -> InUseQuery | None:
+    """Return the query that covers all these images, if any. A manager answers its own."""
     if not images:
         return None
-    asked = image_ref_hashes.of_images(images)
+    hashes = image_ref_hashes.hash_images(images)
     if state.in_use is not None:
-        return Question(int(state.now), asked, asked & state.in_use)
-    question = Question.parse(state.own_question.value)
-    return question if question is not None and asked <= question.asked else None
+        return InUseQuery(int(state.now), hashes, hashes & state.in_use)
+    query = InUseQuery.parse(state.own_query.value)
+    return query if query is not None and hashes <= query.hashes else None
 
 
-def _is_to_ask(question: Question | None, images: Sequence[StoredImage], now: float) -> bool:
-    """An old answer is good enough to keep an image, though not to remove one."""
-    if question is None:
+def _needs_new_query(query: InUseQuery | None, images: Sequence[StoredImage], now: float) -> bool:
+    """Whether to query again: an old answer is enough to keep an image, but not to remove it."""
+    if query is None:
         return True
-    if question.needed is None:
+    if query.needed is None:
         return False
-    if any(map(question.is_unneeded, images)):
-        return not question.allows_removal(now)
-    return not question.is_younger(ASK_AGAIN_S, now)
+    if any(map(query.is_unneeded, images)):
+        return not query.allows_removal(now)
+    return not query.is_younger_than(QUERY_INTERVAL_S, now)
 
 
-def _removals(unneeded: Sequence[StoredImage], lacking_bytes: float) -> Iterator[Change]:
-    """Remove as few as can be enough. Where they share layers, the next round removes more."""
+def _removals(unneeded: Sequence[StoredImage], shortfall_bytes: float) -> Iterator[Change]:
+    """Yield as few removals as can be enough. If layers are shared, the next round does more."""
     for image in unneeded:
-        if lacking_bytes > 0:
+        if shortfall_bytes > 0:
             yield RemoveImage(image)
-            lacking_bytes -= image.size_bytes
+            shortfall_bytes -= image.size_bytes
 
 
 def _summary(
     spec: NodeSpec, store: ImageStore, unused: Sequence[StoredImage], *, is_unanswered: bool
 ) -> str:
-    """Say how much is free, and what goes next."""
+    """Return how much disk space is free, and which images would be removed next."""
     percent = 100 * store.free_bytes // max(store.size_bytes, 1)
     free = f"{percent}% of the disk of {store.directory} is free"
     wanted = spec.disk.keep_free
     if not spec.disk.free_share:
         return f"{free}; all images stay, for disk.keep_free is {wanted}"
-    if _lacking_bytes(spec, store) <= 0:
+    if _shortfall_bytes(spec, store) <= 0:
         if not unused:
             return f"{free}; no image would go below {wanted}"
-        return f"{free}; next to go below {wanted}, unless a service needs them: {_names(unused)}"
+        names = _format_names(unused)
+        return f"{free}; next to go below {wanted}, unless a service needs them: {names}"
     if unused and is_unanswered:
-        return f"only {free}; no server has said yet whether a service needs {_names(unused)}"
+        return (
+            f"only {free}; no server has said yet whether a service needs {_format_names(unused)}"
+        )
     return f"only {free}, and no image can go: each is in use, or not known to be the Swarm's"
 
 
-def _names(images: Sequence[StoredImage]) -> str:
+def _format_names(images: Sequence[StoredImage]) -> str:
     names = ", ".join(image.name for image in images[:MAX_NAMED])
     others = len(images) - MAX_NAMED
     return f"{names} and {others} more" if others > 0 else names

@@ -1,9 +1,9 @@
-"""Which images the Swarm has brought, and which somebody has put here by hand.
+"""Records which images the Swarm has pulled, and which somebody has added manually.
 
 The Engine does not record who pulled an image, and a task's container is soon gone. So each image
-is judged when it is first seen, and the result is kept on the disk: it is the Swarm's if it came
-from a registry, and a task or a service explains each of its tags. Any other one stays for good,
-also when a service uses it later. So does one that gets another tag.
+is classified when it is first seen, and the result is stored on disk. An image is the Swarm's if it
+came from a registry, and a task or a service names each of its tags. Any other image is never
+removed, even if a service uses it later. Neither is one that gets another tag.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from nodeagent import paths
 from nodeagent.features.disk import image_ref_hashes
-from nodeagent.features.disk.image_ref_hashes import Marks
+from nodeagent.features.disk.image_ref_hashes import RefHashes
 from nodeagent.machine import json_text
 from nodeagent.machine.engine_images import StoredImage
 
@@ -22,72 +22,83 @@ FILE = paths.STATE / "image-origins.json"
 
 
 @dataclass(frozen=True)
-class Origins:
-    """The images that have been judged, by their ids."""
+class ImageOrigins:
+    """The images that have been classified, by their ids."""
 
-    brought: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # tags; the oldest first
-    by_hand: frozenset[str] = frozenset()
+    # The tags of each image; the image that was pulled first comes first.
+    pulled_by_swarm: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    added_manually: frozenset[str] = frozenset()
 
     @classmethod
-    def parse(cls, text: str | None) -> Origins:
-        """Return what `dump` has written; after anything else, all images are judged anew."""
+    def parse(cls, text: str | None) -> ImageOrigins:
+        """Read what `dump` has written. After anything else, all images are classified anew."""
         try:
             data = json_text.parse(text or "")
-            brought = {str(id_): tuple(map(str, tags)) for id_, tags in data["brought"]}
-            return cls(brought, frozenset(map(str, data["by_hand"])))
+            pulled_by_swarm = {str(id_): tuple(map(str, tags)) for id_, tags in data["brought"]}
+            return cls(pulled_by_swarm, frozenset(map(str, data["by_hand"])))
         except (ValueError, KeyError, TypeError):
             return cls()
 
     def dump(self) -> str:
-        data = {"brought": list(self.brought.items()), "by_hand": sorted(self.by_hand)}
+        data = {
+            "brought": list(self.pulled_by_swarm.items()),
+            "by_hand": sorted(self.added_manually),
+        }
         return f"{json.dumps(data)}\n"
 
     @property
-    def judged(self) -> frozenset[str]:
-        return self.by_hand.union(self.brought)
+    def classified_ids(self) -> frozenset[str]:
+        return self.added_manually.union(self.pulled_by_swarm)
 
-    def undecided(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        """Return those that are still to be judged.
+    def unclassified(self, images: Iterable[StoredImage]) -> list[StoredImage]:
+        """Return the images that are still to be classified.
 
-        Not one that shows nothing of itself: during a pull, an image is listed before its names.
+        Those without any name are left out: during a pull, an image is listed before its names are.
         """
-        judged = self.judged
-        new_images = [image for image in images if image.id not in judged]
+        classified_ids = self.classified_ids
+        new_images = [image for image in images if image.id not in classified_ids]
         return [image for image in new_images if image.is_pulled or image.tags or image.digests]
 
     def unused(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        """Return those that the Swarm has brought and nothing here holds, the oldest first."""
+        """Return the Swarm's images that nothing on this node uses, the oldest first."""
         free_images = {image.id: image for image in images if not image.is_held}
-        return [free_images[id_] for id_ in self.brought if id_ in free_images]
+        return [free_images[id_] for id_ in self.pulled_by_swarm if id_ in free_images]
 
     def updated(
-        self, images: Sequence[StoredImage], asked: Marks = frozenset(), needed: Marks = frozenset()
-    ) -> Origins:
-        """Return them for the images that are there now.
+        self,
+        images: Sequence[StoredImage],
+        queried: RefHashes = frozenset(),
+        needed: RefHashes = frozenset(),
+    ) -> ImageOrigins:
+        """Return the origins of the images that the Engine has now.
 
-        Of the marks in `asked` it is known whether services have them: those in `needed` do.
+        `queried` has the hashes for which it is known whether a service uses them, and `needed`
+        those of them that one does.
         """
         by_id = {image.id: image for image in images}
-        brought = {}
-        by_hand = set(self.by_hand.intersection(by_id))
-        for id_, tags in self.brought.items():
+        pulled_by_swarm = {}
+        added_manually = set(self.added_manually.intersection(by_id))
+        for id_, tags in self.pulled_by_swarm.items():
             if id_ not in by_id:
                 continue
             if set(by_id[id_].tags) <= set(tags):
-                brought[id_] = tags
+                pulled_by_swarm[id_] = tags
             else:
-                by_hand.add(id_)
-        for image in sorted(self.undecided(images), key=lambda image: image.built_at):
-            if image.is_pulled and _is_explained(image, needed):
-                brought[image.id] = image.tags
-            elif not image.is_pulled or image_ref_hashes.of_images([image]) <= asked:
-                by_hand.add(image.id)
-        return Origins(brought, frozenset(by_hand))
+                added_manually.add(id_)
+        for image in sorted(self.unclassified(images), key=lambda image: image.built_at):
+            if image.is_pulled and _matches_swarm_pull(image, needed):
+                pulled_by_swarm[image.id] = image.tags
+            elif not image.is_pulled or image_ref_hashes.hash_images([image]) <= queried:
+                added_manually.add(image.id)
+        return ImageOrigins(pulled_by_swarm, frozenset(added_manually))
 
 
-def _is_explained(image: StoredImage, needed: Marks) -> bool:
-    """Whether the Swarm would have left the image as it is: a pull by digest sets no tag."""
+def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
+    """Whether tasks and services account for all of the image's tags.
+
+    A pull by digest sets no tag, so for an image without tags any of its names is enough.
+    """
     named = needed.union(map(image_ref_hashes.of_name, image.task_names))
     if image.tags:
         return named.issuperset(map(image_ref_hashes.of_name, image.tags))
-    return bool(named & image_ref_hashes.of_images([image]))
+    return bool(named & image_ref_hashes.hash_images([image]))

@@ -1,11 +1,12 @@
-"""Puts back the rows of overlay networks that the Engine has lost (machine/overlay_fdb.py).
+"""Restores the FDB entries of overlay networks that the Engine has lost (machine/overlay_fdb.py).
 
-Where the Engine finds an entry that it has not written, it gives up half way. Therefore:
+If the Engine finds an entry that it has not written, it gives up halfway. Therefore:
 
-- No neighbour is written, and a row only for a neighbour that the Engine has written.
-- Only what two looks in a row ask for is done: the Engine may be between its two writes.
-- A row that was put back goes with its neighbour, where the Engine does not remove it.
-- A row that names another node than the Swarm does is replaced.
+- No neighbour entry is written, and an FDB entry only for a neighbour that the Engine has written.
+- A change is made only if two consecutive checks ask for it: the Engine may be between its two
+  writes.
+- A restored FDB entry is removed when its neighbour is gone, if the Engine does not remove it.
+- An FDB entry that names another node than the Swarm does is replaced.
 """
 
 from __future__ import annotations
@@ -22,135 +23,146 @@ from nodeagent.machine.protocols import Clock, Files
 
 log = logging.getLogger(__name__)
 
-SHORTEST_S = 0.5  # between two looks
-LONGEST_S = 60.0  # likewise
-ASK_S = 3600.0  # between two questions to the Engine about tables that look right
+MIN_INTERVAL_S = 0.5  # between two checks
+MAX_INTERVAL_S = 60.0
+QUERY_INTERVAL_S = 3600.0  # between two queries to the Engine while the tables look right
 
 
-def missing_rows(tables: Tables, endpoints: Endpoints, seen: Collection[Row] = ()) -> set[Row]:
-    """Return the rows that the neighbours need and lack; `seen` has those of earlier looks."""
+def missing_entries(tables: Tables, endpoints: Endpoints, seen: Collection[Row] = ()) -> set[Row]:
+    """Return the FDB entries that neighbours need and lack; `seen` has those of earlier checks."""
     needed = set()
     for device, mac, address in tables.neighbours:
         if endpoints.nodes.get(address):
             needed.add(Row(device, mac, endpoints.nodes[address]))
-    needed |= _balancers_rows(tables, endpoints, seen)
-    claims = Counter((row.device, row.mac) for row in needed)
+    needed |= _missing_load_balancer_entries(tables, endpoints, seen)
+    nodes_per_mac = Counter((entry.device, entry.mac) for entry in needed)
     # An owner can give two containers the same MAC address.
-    return {row for row in needed - tables.rows if claims[row.device, row.mac] == 1}
+    return {entry for entry in needed - tables.rows if nodes_per_mac[entry.device, entry.mac] == 1}
 
 
-def _balancers_rows(tables: Tables, endpoints: Endpoints, seen: Collection[Row]) -> set[Row]:
-    """Return the rows that load balancers lack, of which the Swarm lists none.
+def _missing_load_balancer_entries(
+    tables: Tables, endpoints: Endpoints, seen: Collection[Row]
+) -> set[Row]:
+    """Return the missing FDB entries of load balancers, which the Swarm does not list.
 
-    Where packets came from is believed, or else the row that there was, if that node is in the
-    network and has no other row that could be its load balancer's.
+    The node is taken from an entry that the kernel has learned from packets, or else from the entry
+    that was there before. It has to be in the network, and must have no other entry that could be
+    its load balancer's.
     """
     unlisted = _macs(each for each in tables.neighbours if each.address not in endpoints.nodes)
-    served = {row.node for row in tables.rows if (row.device, row.mac) in unlisted}
+    served = {entry.node for entry in tables.rows if (entry.device, entry.mac) in unlisted}
     lacking = unlisted - _macs(tables.rows)
-    hints = {(row.device, row.mac): row for row in (*seen, *tables.learned)}
+    hints = {(entry.device, entry.mac): entry for entry in (*seen, *tables.learned)}
     unserved = endpoints.peers - served
-    return {row for mac, row in hints.items() if mac in lacking and row.node in unserved}
+    return {entry for mac, entry in hints.items() if mac in lacking and entry.node in unserved}
 
 
-def spare_rows(tables: Tables, rows: Collection[Row]) -> set[Row]:
-    """Return those of `rows` that have no neighbour."""
+def orphaned_entries(tables: Tables, entries: Collection[Row]) -> set[Row]:
+    """Return those of these FDB entries that have no neighbour."""
     macs = _macs(tables.neighbours)
-    return {row for row in rows if (row.device, row.mac) not in macs}
+    return {entry for entry in entries if (entry.device, entry.mac) not in macs}
 
 
 def _macs(entries: Iterable[Neighbour | Row]) -> set[tuple[int, str]]:
+    """Return the device and the MAC address of each entry, which pair neighbours with the FDB."""
     return {(entry.device, entry.mac) for entry in entries}
 
 
 def _is_paired(tables: Tables) -> bool:
+    """Whether each neighbour has an FDB entry, and each FDB entry a neighbour."""
     return _macs(tables.neighbours) == _macs(tables.rows)
 
 
 @dataclass
-class _Memory:
-    """What is kept of one overlay network from look to look."""
+class _OverlayState:
+    """What is kept about one overlay network from one check to the next."""
 
     tables: Tables = field(default_factory=Tables)
     changed_at: float = 0.0  # by the monotonic clock, as the next one
-    asked_at: float = float("-inf")
-    seen: set[Row] = field(default_factory=set)  # the last row of each neighbour
-    due: set[Row] = field(default_factory=set)  # to be written or removed, by the last look
-    written: set[Row] = field(default_factory=set)
-    trouble: str = ""  # which is logged once
+    queried_at: float = float("-inf")
+    seen: set[Row] = field(default_factory=set)  # the last FDB entry of each neighbour
+    due: set[Row] = field(default_factory=set)  # what the last check wanted written or removed
+    written: set[Row] = field(default_factory=set)  # by this process
+    last_error: str = ""  # so that it is logged only once
 
-    def note(self, tables: Tables, now: float) -> bool:
-        """Take in a look, and return whether to ask the Engine: each question fills its log."""
+    def update(self, tables: Tables, now: float) -> bool:
+        """Record the present tables, and return whether the Engine is to be queried.
+
+        Queries are kept rare, because each one fills the Engine's log.
+        """
         before, self.tables = self.tables, tables
         self.written &= tables.rows
         present = _macs(tables.rows)
-        lost = {row for row in self.seen if (row.device, row.mac) not in present}
-        self.seen = (lost - spare_rows(tables, lost)) | tables.rows
+        lost = {entry for entry in self.seen if (entry.device, entry.mac) not in present}
+        self.seen = (lost - orphaned_entries(tables, lost)) | tables.rows
         if tables != before:
             self.changed_at = now
             if self.written or not _is_paired(before) or not _is_paired(tables):
                 return True
-        since_asked_s = now - self.asked_at
-        if self.due or self.trouble or since_asked_s >= ASK_S:
+        since_query_s = now - self.queried_at
+        if self.due or self.last_error or since_query_s >= QUERY_INTERVAL_S:
             return True
-        # The Swarm may not have heard of it yet: again, after twice the time each time.
-        return not _is_paired(tables) and since_asked_s >= self.asked_at - self.changed_at
+        # The Swarm may not know of the change yet, so query again with exponential backoff.
+        return not _is_paired(tables) and since_query_s >= self.queried_at - self.changed_at
 
 
 @dataclass
-class RowMender:
-    """Looks at all overlay networks when the kernel tells of a change, and each minute."""
+class FdbRepairer:
+    """Checks all overlay networks when the kernel reports a change, and once a minute."""
 
     overlays: Overlays
     files: Files
     clock: Clock
-    _memories: dict[str, _Memory] = field(default_factory=dict)
+    _states: dict[str, _OverlayState] = field(default_factory=dict)
 
     def run(self) -> None:
-        """Return when the node is paused."""
-        wait_s = SHORTEST_S
+        """Check and repair until the node is paused."""
+        wait_s = MIN_INTERVAL_S
         while not self._is_paused():
-            if self.look():
-                wait_s = SHORTEST_S
+            if self.check_overlays():
+                wait_s = MIN_INTERVAL_S
             has_changed = self.overlays.wait(wait_s)
-            wait_s = SHORTEST_S if has_changed else min(wait_s * 2, LONGEST_S)
+            wait_s = MIN_INTERVAL_S if has_changed else min(wait_s * 2, MAX_INTERVAL_S)
             if has_changed:
-                self.clock.wait(SHORTEST_S)  # changes come in crowds
+                self.clock.wait(MIN_INTERVAL_S)  # changes come in bursts
 
-    def look(self) -> bool:
-        """Look once, and return whether something waits for the next look."""
+    def check_overlays(self) -> bool:
+        """Check each network once; return whether a change waits for the next check."""
         names = self.overlays.names()
-        self._memories = {name: self._memories.get(name, _Memory()) for name in names}
-        for name, memory in self._memories.items():
+        self._states = {name: self._states.get(name, _OverlayState()) for name in names}
+        for name, state in self._states.items():
             try:
-                self._mend(name, memory)
-                memory.trouble = ""
-            except HostError as error:  # mostly the network has just gone
-                memory.due = set()
-                if str(error) != memory.trouble:
+                self._repair(name, state)
+                state.last_error = ""
+            except HostError as error:  # usually the network has just been removed
+                state.due = set()
+                if str(error) != state.last_error:
                     log.info("%s", error)
-                memory.trouble = str(error)
-        return any(memory.due for memory in self._memories.values())
+                state.last_error = str(error)
+        return any(state.due for state in self._states.values())
 
-    def _mend(self, overlay: str, memory: _Memory) -> None:
+    def _repair(self, overlay: str, state: _OverlayState) -> None:
+        """Make the changes to one network that both this check and the last one ask for."""
         tables = self.overlays.tables(overlay)
         now = self.clock.monotonic()
-        if not memory.note(tables, now):
+        if not state.update(tables, now):
             return
-        memory.asked_at = now
+        state.queried_at = now
         endpoints = self.overlays.endpoints(overlay) if tables.neighbours else Endpoints({})
-        missing = missing_rows(tables, endpoints, memory.seen)
-        spare = spare_rows(tables, memory.written)
+        missing = missing_entries(tables, endpoints, state.seen)
+        orphaned = orphaned_entries(tables, state.written)
         if self._is_paused():
             return
-        for row in sorted(missing & memory.due):
-            log.info("overlay %s: put back the row that %s is on %s", overlay, row.mac, row.node)
-            self.overlays.write(overlay, row)
-            memory.written.add(row)
-        for row in sorted(spare & memory.due):
-            log.info("overlay %s: remove the row for %s, which is gone", overlay, row.mac)
-            self.overlays.remove(overlay, row)
-        memory.due = (missing | spare) - memory.due
+        for entry in sorted(missing & state.due):
+            log.info(
+                "overlay %s: restore the FDB entry for %s on %s", overlay, entry.mac, entry.node
+            )
+            self.overlays.write(overlay, entry)
+            state.written.add(entry)
+        for entry in sorted(orphaned & state.due):
+            log.info("overlay %s: remove the FDB entry for %s, which is gone", overlay, entry.mac)
+            self.overlays.remove(overlay, entry)
+        state.due = (missing | orphaned) - state.due
 
     def _is_paused(self) -> bool:
         return self.files.exists(paths.PAUSED)

@@ -1,6 +1,6 @@
 """Keeps the job of `repair.py` running, on Engines that are known to lose FDB entries.
 
-It is a job of its own because the agent's sandbox lets it into no network namespace.
+It is a separate job because the agent's sandbox cannot enter network namespaces.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ REPAIR_FDB = StartTransientUnit(
     "restore missing VXLAN forwarding (FDB) entries",
     (str(paths.LAUNCHER), "repair-fdb"),
     (
-        # It ends before the Engine does, which a question on its socket would start again.
+        # It has to end before the Engine does: a request on the Engine's socket would start that
+        # again.
         f"BindsTo={paths.ENGINE_UNIT}",
         f"After={paths.ENGINE_UNIT}",
         "CapabilityBoundingSet=CAP_SYS_ADMIN CAP_NET_ADMIN CAP_NET_BROADCAST",
@@ -43,7 +44,7 @@ class FdbRepairTimer:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._job = BackgroundJob(host, REPAIR_FDB, RESTART_S)
-        self._invocation: str | None = None  # of the Engine that was asked for its version
+        self._invocation: str | None = None  # systemd's id of the Engine whose version is known
         self._is_needed = False
 
     def after_round(self, _spec: NodeSpec, _cycle: Cycle) -> None:
@@ -53,17 +54,17 @@ class FdbRepairTimer:
         if not files.exists(paths.SWARM_MODE):
             return
         try:
-            if self._engine_needs_it() and self._job.start():
+            if self._engine_needs_repair() and self._job.start():
                 log.info("%s", REPAIR_FDB)
         except HostError:
             self._job.postpone()  # an Engine that hangs would delay every round
             raise
 
-    def _engine_needs_it(self) -> bool:
-        """Whether an Engine runs that loses entries. The job is stopped once it was upgraded."""
+    def _engine_needs_repair(self) -> bool:
+        """Whether an Engine runs that loses entries. Stops the job after an upgrade ends that."""
         host = self._host
         if not self._is_needed and not loses_rows(host.engine_program.version()):
-            return False  # this starts no process, as a question to systemd does
+            return False  # unlike a query to systemd, this starts no process
         engine_unit = host.systemd.unit(paths.ENGINE_UNIT)
         if not engine_unit.is_active:
             return False

@@ -1,8 +1,9 @@
-"""With `ports.cluster: closed`, the ports of Consul, the Swarm and the agent answer only nodes.
+"""Firewall rules that open the ports of Consul, the Swarm and the agent to nodes only.
 
-Two kinds of sender pass: Consul's members, and for ten minutes whoever has knocked with the gossip
-key (machine/adapters/port_knock.py). The kernel itself checks a knock, so new machines also get in
-while the agent is stopped. The step `ports` writes these rules; docs/decisions/0025 says why.
+They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and for ten
+minutes any machine that has knocked with the gossip key (machine/adapters/port_knock.py). The
+kernel itself checks a knock, so new machines also get in while the agent is stopped. The step
+`ports` writes these rules; docs/decisions/0025 has the reasons.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 
 RULES = paths.PORTS / "rules.nft"
 IPV4 = re.compile(r"\d{1,3}(\.\d{1,3}){3}")
-_MEMBERS = "# members:"  # the line of RULES that has their addresses
+_MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses
 
 
 @dataclass(frozen=True)
-class Senders:
-    """What decides whose packets pass."""
+class AllowedSenders:
+    """The values that decide whose packets pass."""
 
     address: str  # this node's
     keys: tuple[Secret, ...]  # gossip keys; two during a rotation
@@ -35,23 +36,26 @@ class Senders:
 def numbers(cluster: Cluster) -> dict[str, tuple[int, ...]]:
     """Return the ports that are closed, by protocol.
 
-    Consul's follow from the spec, for `install` asks before `paths` knows their offset.
+    Consul's are computed from the spec, because `install` needs them before `paths` knows their
+    offset.
     """
     offset = (cluster.consul.port_offset or 0) - paths.CONSUL_OFFSET
-    on_both = (paths.ENGINE_GOSSIP_PORT, paths.CONSUL_GOSSIP_PORT + offset, paths.FILES_PORT)
+    tcp_and_udp = (paths.ENGINE_GOSSIP_PORT, paths.CONSUL_GOSSIP_PORT + offset, paths.FILES_PORT)
     return {
-        "tcp": tuple(sorted((paths.SWARM_MANAGER_PORT, paths.CONSUL_RPC_PORT + offset, *on_both))),
-        "udp": tuple(sorted((paths.VXLAN_PORT, *on_both))),
+        "tcp": tuple(
+            sorted((paths.SWARM_MANAGER_PORT, paths.CONSUL_RPC_PORT + offset, *tcp_and_udp))
+        ),
+        "udp": tuple(sorted((paths.VXLAN_PORT, *tcp_and_udp))),
     }
 
 
-def observe(spec: NodeSpec, host: Host) -> Senders:
-    """Raises HostError where the keys cannot be read, or Consul cannot name a node's peers.
+def observe(spec: NodeSpec, host: Host) -> AllowedSenders:
+    """Return who may pass; raises HostError if the keys or the node's peers cannot be read.
 
-    Members that have failed stay, for the Swarm has to go on where only Consul is down. Without a
-    leader Consul's list may be incomplete, so addresses are only added then.
+    Failed members are kept, because the Swarm has to keep working where only Consul is down.
+    Without a leader Consul's list may be incomplete, so addresses are then added but not removed.
     """
-    members, has_leader = _ask_consul(host)
+    members, has_leader = _query_members(host)
     if not has_leader:
         recorded = recorded_members(host)
         if not recorded and host.files.exists(paths.SWARM_MODE):
@@ -61,10 +65,10 @@ def observe(spec: NodeSpec, host: Host) -> Senders:
         members |= recorded or set(spec.join)
     address = address_of(spec, host)
     addresses = frozenset(filter(IPV4.fullmatch, (address, *members)))
-    return Senders(address, gossip_keys(spec, host), addresses)
+    return AllowedSenders(address, gossip_keys(spec, host), addresses)
 
 
-def _ask_consul(host: Host) -> tuple[set[str], bool]:
+def _query_members(host: Host) -> tuple[set[str], bool]:
     """Return the members' addresses, and whether Consul has a leader."""
     addresses: set[str] = set()
     with contextlib.suppress(HostError):
@@ -77,12 +81,12 @@ def _ask_consul(host: Host) -> tuple[set[str], bool]:
 
 def recorded_members(host: Host) -> set[str]:
     """Return the addresses that the rules on the disk let pass."""
-    lines = re.findall(rf"^{_MEMBERS}(.*)$", host.files.read(RULES) or "", re.MULTILINE)
+    lines = re.findall(rf"^{_MEMBERS_PREFIX}(.*)$", host.files.read(RULES) or "", re.MULTILINE)
     return set(filter(IPV4.fullmatch, " ".join(lines).split()))
 
 
 def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
-    """Raises HostError when the secrets cannot be read; the step `secrets` has the fix."""
+    """Return the gossip keys; raises HostError, for which the step `secrets` has the fix."""
     try:
         node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
     except SpecError as error:
@@ -90,8 +94,8 @@ def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
     return secrets.keys(node_secrets, host.pki).gossip
 
 
-def rules(spec: NodeSpec, senders: Senders) -> list[str]:
-    """Return the lines for the table. Nodes speak IPv4, so all of IPv6 is dropped."""
+def rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
+    """Return the lines for the nftables table. Nodes use IPv4, so all of IPv6 is dropped."""
     from nodeagent.machine.adapters.port_knock import PAYLOAD_BYTES, payload
 
     chain = ["type filter hook input priority -11"]
@@ -111,7 +115,7 @@ def rules(spec: NodeSpec, senders: Senders) -> list[str]:
     for protocol, ports in numbers(spec).items():
         chain.append(f"{protocol} dport {{ {', '.join(map(str, ports))} }} drop")
     return [
-        " ".join((_MEMBERS, *addresses)),
+        " ".join((_MEMBERS_PREFIX, *addresses)),
         "set knocked { type ipv4_addr; flags dynamic, timeout; timeout 10m; size 65535; }",
         "chain cluster {",
         *(f"    {rule}" for rule in chain),

@@ -1,10 +1,10 @@
-"""The step `ports`: what containers publish answers only those whom the spec names.
+"""The step `ports`: firewall rules that open published ports only to whom the spec names.
 
-The Engine forwards published ports past any firewall of the machine (moby #22054). So tables of
-nftables that are nobody else's drop what is not meant, whatever the others accept. They open
-nothing. `nodeagent-ports.service` has them from before the Engine's start, without the agent;
+The Engine forwards published ports past any firewall of the machine (moby #22054). So separate
+nftables tables drop the unwanted packets, whatever other tables accept. They open nothing.
+`nodeagent-ports.service` loads them before the Engine starts, without the agent;
 docs/decisions/0025 has the reasons. The same tables close the cluster's own ports
-(cluster_ports.py). Where the spec asks for neither, none of the files is there.
+(cluster_ports.py). If the spec asks for neither, none of the files exists.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from nodeagent.converge.changes import (
     WriteFile,
     WriteSecret,
 )
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done
 from nodeagent.errors import HostError, Secret
 from nodeagent.features.ports import cluster_ports
@@ -45,7 +46,7 @@ _SCRIPT = paths.PORTS / "tables.sh"
 _UNIT = paths.UNITS / paths.PORTS_UNIT
 _DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
 _SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
-_NODES = "# nodes:"  # the line of RULES that has their addresses
+_NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
 _BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
 OPEN = "all that containers publish is open, for the spec has no ports.public"
 CLOSED = "the cluster's own ports answer only its nodes"
@@ -53,18 +54,19 @@ CLOSED = "the cluster's own ports answer only its nodes"
 
 @dataclass(frozen=True)
 class PortsState:
-    """The step's files, and what its rules are made of."""
+    """The step's files and unit, and the values that its rules are made from."""
 
-    files: Mapping[Path, str | None] = field(repr=False)  # the rules may have a port knock
-    is_unread: bool  # they have changed since the unit's last start
+    files: Mapping[Path, str | None] = field(repr=False)  # the rules may hold the secret knock
+    # The files have changed since the unit's last start.
+    pending_restart: PendingReload = PendingReload(paths.PORTS_RELOAD_PENDING)
     unit: Unit = Unit("not-found", "inactive")
     journal: tuple[str, ...] = ()
-    are_units_unread: bool = False  # by systemd
+    pending_daemon_reload: PendingReload = PendingReload(paths.PORTS_UNITS_PENDING)
     has_nft: bool = True
     interface: str = ""  # with the cluster address
     nodes: frozenset[str] = frozenset()  # the cluster's addresses
-    other_bridges: tuple[str, ...] = ()  # named like the Engine's, and leading to other machines
-    senders: cluster_ports.Senders | None = None  # where the cluster's ports are closed
+    other_bridges: tuple[str, ...] = ()  # named like the Engine's, but leading to other machines
+    senders: cluster_ports.AllowedSenders | None = None  # where the cluster's ports are closed
 
 
 def needs_rules(ports: Ports) -> bool:
@@ -72,33 +74,33 @@ def needs_rules(ports: Ports) -> bool:
 
 
 def observe(spec: NodeSpec, host: Host) -> PortsState | None:
-    """Return None where the spec asks for nothing, and nothing is left of an earlier one."""
-    is_unread = host.files.exists(paths.PORTS_RELOAD_PENDING)
-    if not needs_rules(spec.ports) and not is_unread and not host.files.exists(_SCRIPT):
+    """Return None if the spec asks for no rules, and none are left from an earlier spec."""
+    pending_restart = PendingReload.observe(host, paths.PORTS_RELOAD_PENDING)
+    if not (needs_rules(spec.ports) or pending_restart.is_pending or host.files.exists(_SCRIPT)):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
     unit, journal = service_prerequisites.look(paths.PORTS_UNIT, host)
     if not needs_rules(spec.ports):
-        return PortsState(files, is_unread, unit)
+        return PortsState(files, pending_restart, unit)
     interfaces = host.network.interfaces()
     names = {interface.name for interface in interfaces} | set(host.network.uplinks())
     return PortsState(
         files,
-        is_unread,
+        pending_restart,
         unit,
         journal,
-        are_units_unread=host.files.exists(paths.PORTS_UNITS_PENDING),
+        pending_daemon_reload=PendingReload.observe(host, paths.PORTS_UNITS_PENDING),
         has_nft=host.files.exists(NFT),
         interface=interface_of(address_of(spec, host), interfaces),
-        nodes=_nodes(host, files[RULES] or ""),
+        nodes=_node_addresses(host, files[RULES] or ""),
         other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
         senders=cluster_ports.observe(spec, host) if spec.ports.is_cluster_closed else None,
     )
 
 
-def _nodes(host: Host, rules: str) -> frozenset[str]:
-    """Return the members' addresses; those known before stay while Consul cannot say."""
-    known = re.findall(rf"^{_NODES}(.*)$", rules, re.MULTILINE)
+def _node_addresses(host: Host, rules: str) -> frozenset[str]:
+    """Return the live members' addresses; while Consul has no leader, those in `rules`."""
+    known = re.findall(rf"^{_NODES_PREFIX}(.*)$", rules, re.MULTILINE)
     addresses = set(" ".join(known).split())
     with contextlib.suppress(HostError):
         members = host.consul.members()
@@ -113,19 +115,21 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     if not state.has_nft:
         key = "cluster" if spec.ports.public is None else "public"
         return block(f"ports.{key} needs {NFT}", fix="apt-get install nftables")
-    wanted = {**_fixed_files(), RULES: _rules_file(spec, state)}
+    wanted = {**_static_files(), RULES: _rules_file(spec, state)}
     stale = [path for path, text in wanted.items() if state.files[path] != text]
     if stale:
         writes: list[Change] = [WriteFile(path, wanted[path], 0o644) for path in stale]
         if RULES in stale:  # the last of them
             writes[-1] = WriteSecret(RULES, Secret(wanted[RULES]))
-        reload = [] if stale == [RULES] else [WriteFile(paths.PORTS_UNITS_PENDING, "", 0o600)]
-        return change(*reload, WriteFile(paths.PORTS_RELOAD_PENDING, "", 0o600), *writes)
-    if state.are_units_unread:
-        return change(DaemonReload(), RemoveFile(paths.PORTS_UNITS_PENDING))
-    if state.is_unread and not state.unit.has_failed:  # else systemd starts it again by itself
+        changes = state.pending_restart.after(*writes)
+        if stale != [RULES]:
+            changes = state.pending_daemon_reload.after(*changes)
+        return change(*changes)
+    if state.pending_daemon_reload.is_pending:
+        return change(*state.pending_daemon_reload.finish(DaemonReload()))
+    if state.pending_restart.is_pending and not state.unit.has_failed:  # else systemd restarts it
         restart = RestartUnit(paths.PORTS_UNIT, "its rules changed")
-        return change(restart, RemoveFile(paths.PORTS_RELOAD_PENDING))
+        return change(*state.pending_restart.finish(restart))
     summary = message(spec.ports)
     if state.senders is not None:
         summary += f"; {CLOSED}"
@@ -133,20 +137,27 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
 
 
 def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:
-    """Remove the rules, which the unit does at its end without their file, and then all files."""
-    if state is None or not (state.is_unread or any(state.files.values())):
+    """Remove the tables and then all files.
+
+    The unit removes its tables when it stops and the file with the rules is gone.
+    """
+    if state is None or not (state.pending_restart.is_pending or any(state.files.values())):
         return done(OPEN)
-    changes: list[Change] = [WriteFile(paths.PORTS_RELOAD_PENDING, "", 0o600)]
+    changes: list[Change] = []
     if state.files[_UNIT] is not None and state.files[_SCRIPT] is not None:
         changes += [RemoveFile(_DROP_IN), DaemonReload(), RemoveFile(RULES)]
         changes += [_RemoveTables(), DisableUnit(paths.PORTS_UNIT)]
-    removals = (RemoveFile(_DROP_IN), RemoveFile(_UNIT), RemoveTree(paths.PORTS))
-    return change(*changes, *removals, DaemonReload(), RemoveFile(paths.PORTS_RELOAD_PENDING))
+    changes += [RemoveFile(_DROP_IN), RemoveFile(_UNIT), RemoveTree(paths.PORTS)]
+    pending = state.pending_restart
+    return change(*pending.after(*changes), *pending.finish(DaemonReload()))
 
 
 @dataclass(frozen=True)
 class _RemoveTables:
-    """The unit may be stopped, and have left its table. Without rules its start fails, too late."""
+    """Restart the unit without its rules, because a stopped unit may have left its table behind.
+
+    The start fails, but only after the table is removed.
+    """
 
     def __str__(self) -> str:
         return "open all ports again"
@@ -157,13 +168,14 @@ class _RemoveTables:
 
 
 @functools.cache
-def _fixed_files() -> dict[Path, str]:
+def _static_files() -> dict[Path, str]:
+    """Return the contents of the files that do not depend on the spec, by their paths."""
     directory = resources.files("nodeagent") / "data/ports"
     return {path: (directory / name).read_text("utf-8") for path, name in _SOURCES.items()}
 
 
 def message(ports: Ports) -> str:
-    """Say who reaches what containers publish."""
+    """Return a line that says who can reach the ports that containers publish."""
     if ports.public is None:
         return OPEN
     others = " and ".join(("the cluster", *ports.networks))
@@ -184,49 +196,50 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
 def rules(ports: Ports, state: PortsState) -> str:
     """Return the chains for published ports; data/ports/tables.sh adds the rule for docker-proxy.
 
-    `published` gets what is for a published port from a stranger. The port is the one he asked for.
+    The chain `published` gets outside packets for a published port. It matches the port that the
+    client connected to, before DNAT.
     """
     trusted = []
     if state.nodes:
-        trusted.append(f'iifname "{state.interface}" ip saddr {_set(state.nodes)} accept')
+        trusted.append(f'iifname "{state.interface}" ip saddr {_nft_set(state.nodes)} accept')
     for network in ports.networks:
         family = "ip" if ipaddress.ip_network(network).version == 4 else "ip6"
         trusted.append(f"{family} saddr {network} accept")
     names = [f'"{name}"' for name in state.other_bridges]
-    only_engines = f" iifname != {_set(names)}" if names else ""
-    trusted += [f"iifname {_BRIDGES} accept", f'iifname "br-*"{only_engines} accept']
+    except_other_bridges = f" iifname != {_nft_set(names)}" if names else ""
+    trusted += [f"iifname {_BRIDGES} accept", f'iifname "br-*"{except_other_bridges} accept']
     public = []
     for entry in ports.public or ():
         numbers, _, protocol = entry.partition("/")
         for each in (protocol,) if protocol else ("tcp", "udp"):
             public.append(f"meta l4proto {each} ct original proto-dst {numbers} accept")
     swarm_ports = (paths.SWARM_MANAGER_PORT, paths.VXLAN_PORT, paths.ENGINE_GOSSIP_PORT)
-    known = "ct state established,related accept"
+    accept_established = "ct state established,related accept"
     chains = {
         "trusted": trusted,
         "published": ["jump trusted", *public, "drop"],
         "unpublished": ["jump trusted", "drop"],
         "forward": [
             "type filter hook forward priority -10",
-            known,
+            accept_established,
             "ct status dnat goto published",
             f"oifname {_BRIDGES} goto unpublished",
-            f'oifname "br-*"{only_engines.replace("iifname", "oifname")} goto unpublished',
+            f'oifname "br-*"{except_other_bridges.replace("iifname", "oifname")} goto unpublished',
         ],
         "input": [
             "type filter hook input priority -10",
-            known,
+            accept_established,
             'iifname "lo" accept',
-            f"meta l4proto {{ tcp, udp }} th dport {_set(map(str, swarm_ports))} accept",
+            f"meta l4proto {{ tcp, udp }} th dport {_nft_set(map(str, swarm_ports))} accept",
         ],
     }
-    lines = [" ".join((_NODES, *sorted(state.nodes)))]
+    lines = [" ".join((_NODES_PREFIX, *sorted(state.nodes)))]
     for name, chain in chains.items():
         lines += [f"chain {name} {{", *(f"    {rule}" for rule in chain), "}"]
     return "\n".join(lines) + "\n"
 
 
-def _set(elements: Iterable[str]) -> str:
+def _nft_set(elements: Iterable[str]) -> str:
     return f"{{ {', '.join(sorted(elements))} }}"
 
 

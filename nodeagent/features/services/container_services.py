@@ -1,7 +1,8 @@
-"""What Consul is told of a container: a service for each port that it publishes.
+"""Derives a container's Consul services: one for each port that it publishes.
 
-Names, tags and checks can be given by the variables and labels that Registrator takes, so files
-written for it work as they are: https://gliderlabs.github.io/registrator/latest/user/services/
+Names, tags and checks can be set by the environment variables and labels that Registrator accepts,
+so files written for it work unchanged:
+https://gliderlabs.github.io/registrator/latest/user/services/
 """
 
 from __future__ import annotations
@@ -24,35 +25,36 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.published_containers import SETTING, Published, RunningContainer
 
-# Of the check that a port is still open. That a container has ended is known without it, unless no
-# agent runs here.
+# The interval of the TCP check on a port. That a container has stopped is noticed without it,
+# unless no agent runs here.
 PORT_INTERVAL = "30s"
-# Within this time Consul wants to hear of a check again that others make. It is told of every
-# change, and an agent that is away says nothing about the container.
+# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
+# Consul, and a stopped agent says nothing about the container's health.
 NEVER = "87600h"
-# What clients can ask for: a label of DNS has 63 characters. Underscores and dots are for Consul's
-# API, which has no way to a name with a slash at a wrong place.
+# A valid service name. A DNS label has at most 63 characters. Underscores and dots are allowed for
+# clients of Consul's API, which cannot address a name with a misplaced slash.
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
-# What Consul takes for metadata. It takes any tag, and sends all of them to whoever lists services.
+# Consul's limits on metadata. It accepts any tag, and sends all tags to every client that lists
+# services.
 META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
 MAX_META = 60
 MAX_TAGS = 60
-LONGEST_BYTES = 512  # of a tag, and of a value of the metadata
+MAX_VALUE_BYTES = 512  # of a tag, and of a value of the metadata
 
 
 @dataclass(frozen=True)
 class PublishedService:
-    """A service as Consul is to have it."""
+    """A service as it is to be registered in Consul."""
 
     id: str
     place: str  # ip:port by which others reach it
-    definition: JsonObject  # for Consul's API, without the checks that are judged here
+    definition: JsonObject  # for Consul's API, without the checks that `registration` adds
     health: str  # passing | critical, by the container's HEALTHCHECK; "" if that does not count
     is_probed: bool  # one of its checks is that its port is open
-    # Whether it should pass, as far as the Engine can tell. Of one with a check of its owner's,
-    # nobody but Consul can.
+    # Whether its checks should pass, as far as the Engine knows. False if it has a check of its
+    # own, whose result only Consul knows.
     is_healthy: bool
-    is_everywhere: bool = False  # the Swarm passes its port on, where it does: see everywhere.py
+    is_ingress: bool = False  # published by the routing mesh: see ingress_services.py
 
     @property
     def name(self) -> str:
@@ -63,10 +65,11 @@ class PublishedService:
         return str(self.definition["Meta"][CONTAINER_DIGEST])
 
     def registration(self, serial: int, *, is_open: bool) -> JsonObject:
-        """Return what Consul is to be sent.
+        """Return the body of the request that registers the service.
 
-        A check that Consul knows by its id keeps the status that it had (consul agent/agent.go,
-        `addServiceInternal`). So those whose status is told here get a new id by `serial`.
+        A check whose id Consul knows keeps its status (consul agent/agent.go,
+        `addServiceInternal`). So the checks whose status is set here get a new id, made from
+        `serial`.
         """
         checks = []
         if self.health:
@@ -81,61 +84,66 @@ class PublishedService:
 
 
 @dataclass(frozen=True)
-class Offer:
-    """What a container offers to others."""
+class ContainerServices:
+    """The services of one container."""
 
     services: tuple[PublishedService, ...]
-    complaints: tuple[str, ...]  # a sentence for each setting that is not followed
+    complaints: tuple[str, ...]  # a message for each setting that is ignored
 
 
-@functools.lru_cache(maxsize=4096)  # each news of one container has all of them looked at
-def offer_of(container: RunningContainer, node_address: str, access: str = "") -> Offer:
+@functools.lru_cache(maxsize=4096)  # an event of one container makes all of them be evaluated
+def offer_of(
+    container: RunningContainer, node_address: str, token_digest: str = ""
+) -> ContainerServices:
     """Return the services of a container.
 
-    A port can be left out by the container's settings, and none gets a name of the cluster's own.
-    `access` tells this node's token in Consul from others: with another one all is registered anew.
+    The container's settings can exclude a port, and no port gets the name of one of the cluster's
+    own services. `token_digest` identifies this node's ACL token: when that changes, all services
+    are registered anew.
     """
     services = []
-    complaints = []
+    warnings = []
     for port in container.ports:
-        settings = _settings(container, port.inside)
-        name = _name(container, port, settings)
-        if settings.get("ignore") or name.lower() in OWN_SERVICES:  # Consul minds no capitals
+        settings = _port_settings(container, port.inside)
+        name = _service_name(container, port, settings)
+        if settings.get("ignore") or name.lower() in OWN_SERVICES:  # Consul ignores case
             continue
         subject = f"port {port.inside} of {container.name} is"
         if not NAME.fullmatch(name):
-            complaints.append(
+            warnings.append(
                 f"{subject} not in Consul: its name has to be of letters, digits and hyphens, at "
                 f"most 63, and SERVICE_{port.inside}_NAME sets it"
             )
             continue
-        place = f"{port.address or node_address}:{port.port}"
+        endpoint = f"{port.address or node_address}:{port.port}"
         check: JsonObject = {}
         try:
-            check = health_checks.read(settings, place)
+            check = health_checks.from_settings(settings, endpoint)
         except ValueError as error:
-            complaints.append(f"{subject} in Consul without the check that it asks for: {error}")
+            warnings.append(f"{subject} in Consul without the check that it asks for: {error}")
         tags = _tags(settings)
-        fitting_tags = [tag for tag in tags if _is_fitting(tag)][:MAX_TAGS]
-        if fitting_tags != tags:
-            complaints.append(
+        valid_tags = [tag for tag in tags if _is_valid_tag(tag)][:MAX_TAGS]
+        if valid_tags != tags:
+            warnings.append(
                 f"{subject} in Consul without some of its tags: it can have {MAX_TAGS}, and each "
-                f"{LONGEST_BYTES} bytes that can be printed"
+                f"{MAX_VALUE_BYTES} bytes that can be printed"
             )
-        services.append(_service(container, port, name, fitting_tags, place, check, access))
-    return Offer(tuple(services), tuple(complaints))
+        services.append(
+            _build_service(container, port, name, valid_tags, endpoint, check, token_digest)
+        )
+    return ContainerServices(tuple(services), tuple(warnings))
 
 
-def _settings(container: RunningContainer, port: int) -> dict[str, str]:
-    """Return the settings for one port, by their names without SERVICE_ and in small letters.
+def _port_settings(container: RunningContainer, port: int) -> dict[str, str]:
+    """Return the settings for one port, by their lower-case names without SERVICE_.
 
-    SERVICE_80_NAME is for port 80 alone and comes before SERVICE_NAME, and labels come before
+    SERVICE_80_NAME applies to port 80 only, and overrides SERVICE_NAME. Labels override environment
     variables.
     """
     for_all: dict[str, str] = {}
     for_port: dict[str, str] = {}
     for key, value in (*container.variables, *container.labels):
-        name, number = setting(key)
+        name, number = parse_setting_key(key)
         if not number:
             for_all[name] = value
         elif int(number) == port:
@@ -143,7 +151,7 @@ def _settings(container: RunningContainer, port: int) -> dict[str, str]:
     return {**for_all, **for_port, "is_named": "yes" if "name" in for_port else ""}
 
 
-def setting(key: str) -> tuple[str, str]:
+def parse_setting_key(key: str) -> tuple[str, str]:
     """Return `name` and `80` for SERVICE_80_NAME."""
     name = key.removeprefix(SETTING).lower()
     number, _, name_for_port = name.partition("_")
@@ -152,21 +160,21 @@ def setting(key: str) -> tuple[str, str]:
     return name, ""
 
 
-def is_known(name: str) -> bool:
-    """Whether a setting means something here, or did for Registrator."""
+def is_known_setting(name: str) -> bool:
+    """Whether a setting has a meaning here, or had one for Registrator."""
     return name in ("name", "tags", "id", "ignore") or name.startswith("check_")
 
 
-def _name(container: RunningContainer, port: Published, settings: Settings) -> str:
-    """Return the name by which clients ask for it: `web`, or `web-80` where there are more ports.
+def _service_name(container: RunningContainer, port: Published, settings: Settings) -> str:
+    """Return the service's name: `web`, or `web-80` if the container has several ports.
 
-    Without a setting it is that of the Swarm's service, or the last part of the image's.
+    Without a setting it is the name of the Swarm service, or the last part of the image's name.
     """
     name = settings.get("name")
     if not name:
         image = container.image.rpartition("/")[2]
         default = container.service or re.split("[:@]", image)[0]
-        name = re.sub("[^A-Za-z0-9-]", "-", default)  # what DNS takes
+        name = re.sub("[^A-Za-z0-9-]", "-", default)  # what DNS allows
     if len(container.ports) > 1 and not settings["is_named"]:
         return f"{name}-{port.inside}"
     return name
@@ -177,20 +185,20 @@ def _tags(settings: Settings) -> list[str]:
     return [tag.replace("\\,", ",") for tag in tags if tag]
 
 
-def _is_fitting(tag: str) -> bool:
-    return tag.isprintable() and len(tag.encode()) <= LONGEST_BYTES
+def _is_valid_tag(tag: str) -> bool:
+    return tag.isprintable() and len(tag.encode()) <= MAX_VALUE_BYTES
 
 
-def _service(
+def _build_service(
     container: RunningContainer,
     port: Published,
     name: str,
     tags: list[str],
-    place: str,
+    endpoint: str,
     check: JsonObject,
-    access: str,
+    token_digest: str,
 ) -> PublishedService:
-    """Return the service of one port; `check` is the one that its owner asked for, if any."""
+    """Return the service of one port; `check` is the one that its settings ask for, if any."""
     prefix = EVERYWHERE_ID_PREFIX if container.is_everywhere else CONTAINER_ID_PREFIX
     id_ = f"{prefix}{container.name}:{port.inside}"
     if port.protocol != "tcp":
@@ -202,30 +210,30 @@ def _service(
     definition: JsonObject = {
         "ID": id_,
         "Name": name,
-        "Address": place.partition(":")[0],
+        "Address": endpoint.partition(":")[0],
         "Port": port.port,
         "Tags": tags,
         "Meta": _meta(container, port.inside),
         "Checks": [check] if check else [],
     }
-    text = json.dumps([definition, health, access], sort_keys=True)
+    text = json.dumps([definition, health, token_digest], sort_keys=True)
     definition["Meta"][CONTAINER_DIGEST] = hashlib.sha256(text.encode()).hexdigest()[:16]
     return PublishedService(
         id=id_,
-        place=place,
+        place=endpoint,
         definition=definition,
         health=health,
         is_probed=port.protocol == "tcp" and not check,
         is_healthy=health != "critical" and not check,
-        is_everywhere=container.is_everywhere,
+        is_ingress=container.is_everywhere,
     )
 
 
 def _meta(container: RunningContainer, port: int) -> dict[str, str]:
-    """Return what the container is, and what its labels say beyond the settings known here.
+    """Return the service's metadata: what the container is, and its other SERVICE_ labels.
 
-    Variables may hold secrets, under names such as SERVICE_PASSWORD, and everybody who reaches
-    Consul can read this.
+    Environment variables are left out. They may hold secrets, under names such as SERVICE_PASSWORD,
+    and everybody who reaches Consul can read the metadata.
     """
     meta = {
         "container": "" if container.is_everywhere else container.name,
@@ -233,19 +241,20 @@ def _meta(container: RunningContainer, port: int) -> dict[str, str]:
         "swarm_service": container.service,
         "swarm_slot": container.slot,
     }
-    for name, value in _other_labels(container.labels, port):
+    for name, value in _metadata_labels(container.labels, port):
         if META_KEY.fullmatch(name) and len(meta) < MAX_META:
             meta.setdefault(name, value)
-    return {name: _cut(value) for name, value in meta.items() if value}
+    return {name: _truncate(value) for name, value in meta.items() if value}
 
 
-def _cut(value: str) -> str:
-    """Return as much of a text as Consul takes, without half a character at its end."""
-    return value.encode(errors="ignore")[:LONGEST_BYTES].decode(errors="ignore")
+def _truncate(value: str) -> str:
+    """Return as much of a text as Consul accepts, without splitting a character."""
+    return value.encode(errors="ignore")[:MAX_VALUE_BYTES].decode(errors="ignore")
 
 
-def _other_labels(labels: Iterable[tuple[str, str]], port: int) -> Iterator[tuple[str, str]]:
+def _metadata_labels(labels: Iterable[tuple[str, str]], port: int) -> Iterator[tuple[str, str]]:
+    """Yield the name and the value of each label for this port that is not a known setting."""
     for key, value in labels:
-        name, number = setting(key)
-        if not is_known(name) and number in ("", str(port)):
+        name, number = parse_setting_key(key)
+        if not is_known_setting(name) and number in ("", str(port)):
             yield name, value

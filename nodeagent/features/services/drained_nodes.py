@@ -1,7 +1,7 @@
-"""The nodes that somebody has drained or paused in the Swarm, and since when.
+"""Records which nodes an operator has drained or paused in the Swarm, and since when.
 
-Only managers see that, and the Swarm keeps no time of it. So they write it into the cluster's
-record in Consul, where `diagnose` finds it on every node.
+Only managers see that, and the Swarm does not store the time. So managers write it to Consul, where
+`diagnose` can read it on every node.
 """
 
 from __future__ import annotations
@@ -15,31 +15,34 @@ from nodeagent.steps.records.drain_records import ASKED, Hold, owners_availabili
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.update_records import Turn
 
-Record = dict[str, tuple[str, float]]  # by a node's name: drain | pause, and since when
+DrainedNodes = dict[str, tuple[str, float]]  # by a node's name: drain | pause, and since when
 
 
-def parse(text: str) -> Record:
-    """Read the record; anything else is an empty one, and is written anew."""
+def parse(text: str) -> DrainedNodes:
+    """Read the record. A damaged one counts as empty, and is then written anew."""
     try:
-        rows = json_text.parse(text or "{}").items()
-        return {node: (str(how), json_text.time_of(since)) for node, (how, since) in rows}
+        items = json_text.parse(text or "{}").items()
+        return {
+            node: (str(availability), json_text.time_of(since))
+            for node, (availability, since) in items
+        }
     except (ValueError, TypeError, AttributeError):
         return {}
 
 
-def settle(host: Host, keys: Keys) -> None:
-    """Keep the record as the Swarm is; raises HostError where this is no manager.
+def publish(host: Host, keys: Keys) -> None:
+    """Update the record from the Swarm; raises HostError if this node is not a manager.
 
-    A node that the servers have drained, to be updated or because it goes, is left out.
+    A node that the servers have drained, for an update or because it leaves, is left out.
     """
     entry = host.consul.get(keys.set_aside).get(keys.set_aside, ABSENT)
     before = parse(entry.value)
-    record: Record = {}
+    record: DrainedNodes = {}
     for node in host.engine.swarm_nodes():
         if node.availability == "active" or node.state != "ready":
             continue
-        hold = Hold.of(node)
-        if hold is not None and hold.why != ASKED and owners_availability(node) == "active":
+        cordon = Hold.of(node)
+        if cordon is not None and cordon.why != ASKED and owners_availability(node) == "active":
             continue
         known = before.get(node.name)
         if known is not None and known[0] == node.availability:
@@ -52,7 +55,12 @@ def settle(host: Host, keys: Keys) -> None:
 
 
 def _is_drained_by_us(host: Host, keys: Keys, node: str) -> bool:
+    """Whether the servers have drained this node, for its update or because it leaves."""
     entries = host.consul.get(keys.update_turn, keys.leaving(node))
-    turn = Turn.parse(entries.get(keys.update_turn, ABSENT).value)
-    is_updated = turn.node == node and bool(turn.phase) and turn.availability == "active"
+    update_slot = Turn.parse(entries.get(keys.update_turn, ABSENT).value)
+    is_updated = (
+        update_slot.node == node
+        and bool(update_slot.phase)
+        and update_slot.availability == "active"
+    )
     return is_updated or keys.leaving(node) in entries

@@ -1,4 +1,4 @@
-"""Names in Consul's domain for machines outside the cluster, if the spec names their networks."""
+"""Serves Consul's DNS domain to machines outside the cluster, if the spec names their networks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Files
 from nodeagent.spec.spec import NodeSpec
@@ -16,26 +17,26 @@ log = logging.getLogger(__name__)
 
 
 class Relay(Protocol):
-    """What passes questions on to Consul's DNS."""
+    """Forwards DNS queries to Consul."""
 
     def listen(self, address: str, networks: tuple[str, ...], domain: str) -> None:
-        """Answer these networks there, for names in this domain; with an empty address, nobody.
+        """Answer queries from these networks for names in this domain, at this address.
 
-        Raises HostError.
+        An empty address stops listening. Raises HostError.
         """
 
 
 @dataclass
 class ExternalDns:
-    """Has a node answer the networks that its spec names."""
+    """Runs a DNS relay for the networks in `dns.clients` of the spec."""
 
     files: Files
-    make_relay: Callable[[], Relay]  # called where somebody is to be answered: it takes memory
+    make_relay: Callable[[], Relay]  # called only if a relay is needed, to save memory
     relay: Relay | None = None
     _last_error: str = ""
 
-    def follow(self, spec: NodeSpec) -> None:
-        """Do as the spec says; a failure is logged once, and tried again at the next call."""
+    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
+        """Listen as the spec says. A failure is logged once, and retried after the next round."""
         address = identity.recorded_address(self.files) if spec.dns.clients else ""
         if self.relay is None:
             if not address:

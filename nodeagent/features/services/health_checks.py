@@ -1,13 +1,13 @@
-"""The health check that a container's own settings ask for, as Consul's API takes it.
+"""Translates the health check in a container's settings into a check for Consul's API.
 
-Consul makes it as root on this machine, and what it finds stands in the catalogue, which every node
-can read. The settings come with images, so anybody may have written them. Therefore a check asks
-nobody but the container's own port, and only with what changes nothing there.
+Consul runs the check as root on this machine, and stores its output in the catalogue, which every
+node can read. The settings come with images, so anybody may have written them. Therefore a check
+connects only to the container's own port, and only with requests that change nothing.
 
-The answer can still redirect Consul elsewhere, and older versions cannot be told to stay (1.8
-refuses `DisableRedirects`, known since 1.9.17). So of any answer no more is kept than its status
-and its last byte, less than which Consul does not take. What else keeps it from the metadata
-service is in nodeagent-consul.service.
+The response can still redirect Consul elsewhere, and older versions cannot be kept from following
+(1.8 refuses `DisableRedirects`, known since 1.9.17). So only a response's status and its last byte
+are stored, which is the least that Consul allows. nodeagent-consul.service has the other measures
+that keep Consul from the metadata service.
 """
 
 from __future__ import annotations
@@ -17,42 +17,41 @@ from collections.abc import Mapping
 
 from nodeagent.machine.model import JsonObject
 
-INTERVAL = "10s"  # of a check that somebody asked for, and that names none
-# The authority of a URL ends where the path begins, with a slash. What Go's net/url refuses later,
-# so that the check would fail for ever, is no path either.
+DEFAULT_INTERVAL = "10s"  # of a check whose settings name none
+# A path has to begin with a slash, which ends the authority of a URL. What Go's net/url would
+# refuse later is invalid, too, because the check would fail for ever.
 PATH = re.compile(r"/(?:[!-$&-~]|%[0-9A-Fa-f]{2}){0,1023}")
 METHODS = ("GET", "HEAD", "OPTIONS")
 STATUSES = ("passing", "warning", "critical")
-# Times as Go has them, such as 1m30s. It takes up to 292 years.
-TIME = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h))+")
-TIME_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
+# Durations in Go's format, such as 1m30s. Go accepts up to 292 years.
+DURATION = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h))+")
+DURATION_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
 UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-LONGEST_S = 366 * 86400
+MAX_DURATION_S = 366 * 86400
 
-Settings = Mapping[str, str]  # by their names without SERVICE_ and in small letters
+Settings = Mapping[str, str]  # by their lower-case names without SERVICE_
 
 
-def read(settings: Settings, place: str) -> JsonObject:
+def from_settings(settings: Settings, endpoint: str) -> JsonObject:
     """Return the check that the settings ask for; {} for none.
 
-    `place` is the container's own, ip:port. Raises ValueError, which names the setting that asks
-    for something else.
+    `endpoint` is the container's own ip:port. Raises ValueError, which names the invalid setting.
     """
-    check = _question(settings, place)
+    check = _probe_definition(settings, endpoint)
     if check:
-        check["Interval"] = _time(settings, "check_interval") or INTERVAL
-        timeout = _time(settings, "check_timeout")
+        check["Interval"] = _duration(settings, "check_interval") or DEFAULT_INTERVAL
+        timeout = _duration(settings, "check_timeout")
         if timeout:
             check["Timeout"] = timeout
     elif settings.get("check_ttl"):
-        check = {"TTL": _time(settings, "check_ttl")}
+        check = {"TTL": _duration(settings, "check_ttl")}
     if check and settings.get("check_initial_status"):
         check["Status"] = _one_of(STATUSES, settings, "check_initial_status")
     return check
 
 
-def _question(settings: Settings, place: str) -> JsonObject:
-    """Return what Consul is to ask the container itself; {} for nothing."""
+def _probe_definition(settings: Settings, endpoint: str) -> JsonObject:
+    """Return the HTTP, TCP or gRPC request that Consul is to make; {} for none."""
     for scheme in ("http", "https"):
         path = settings.get(f"check_{scheme}")
         if not path:
@@ -62,14 +61,14 @@ def _question(settings: Settings, place: str) -> JsonObject:
         method = "GET"
         if settings.get(f"check_{scheme}_method"):
             method = _one_of(METHODS, settings, f"check_{scheme}_method")
-        check = {"HTTP": f"{scheme}://{place}{path}", "Method": method, "OutputMaxSize": 1}
-        # A certificate names the service, and is asked for by an address here.
+        check = {"HTTP": f"{scheme}://{endpoint}{path}", "Method": method, "OutputMaxSize": 1}
+        # A certificate names the service, but the check connects to an IP address.
         return {**check, "TLSSkipVerify": True} if scheme == "https" else check
     if settings.get("check_tcp"):
-        return {"TCP": place}
+        return {"TCP": endpoint}
     if settings.get("check_grpc"):
         return {
-            "GRPC": place,
+            "GRPC": endpoint,
             "GRPCUseTLS": bool(settings.get("check_grpc_use_tls")),
             "TLSSkipVerify": bool(settings.get("check_tls_skip_verify")),
         }
@@ -77,22 +76,23 @@ def _question(settings: Settings, place: str) -> JsonObject:
 
 
 def _one_of(allowed: tuple[str, ...], settings: Settings, name: str) -> str:
+    """Return the value of a setting; raises ValueError if it is not allowed."""
     value = settings[name]
     if value not in allowed:
         raise ValueError(f"{_full_name(name)} has to be one of {', '.join(allowed)}")
     return value
 
 
-def _time(settings: Settings, name: str) -> str:
-    """Return a time as it was given; "" for none."""
+def _duration(settings: Settings, name: str) -> str:
+    """Return a duration as it was given, or "" if it is not set; raises ValueError."""
     text = settings.get(name, "")
     if not text:
         return ""
     seconds = 0.0
-    if TIME.fullmatch(text):
-        for number, unit in TIME_PART.findall(text):
+    if DURATION.fullmatch(text):
+        for number, unit in DURATION_PART.findall(text):
             seconds += float(number) * UNITS_S[unit]
-    if not 0 < seconds <= LONGEST_S:
+    if not 0 < seconds <= MAX_DURATION_S:
         raise ValueError(f"{_full_name(name)} has to be a time, such as 10s or 1m30s")
     return text
 

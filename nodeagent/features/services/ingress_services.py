@@ -1,7 +1,7 @@
-"""Services whose ports the Swarm publishes on every node, which no node sees by itself.
+"""Publishes the list of Swarm services with ingress ports, which the routing mesh serves.
 
-Managers write them into the cluster's record in Consul, and each node registers those for which it
-answers (registrar.py).
+Every node answers on those ports, but only managers can list them. So managers write the list to
+Consul, and each node registers the services for which it answers (registrar.py).
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.services import drained_nodes, unschedulable_tasks
-from nodeagent.features.services.container_services import is_known, setting
+from nodeagent.features.services.container_services import is_known_setting, parse_setting_key
 from nodeagent.machine import background_thread, json_text
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.protocols import Host
@@ -26,18 +27,20 @@ from nodeagent.steps.records.kv_keys import Keys
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 60.0  # between looks without news; after a failure, too
-NODES_S = 2.0  # at least, between two looks at the list of nodes, which may be long
-PAUSE_S = 0.1  # at least, between two looks: the managers note much when many tasks start
+INTERVAL_S = 60.0  # between two runs if there is no event, and after a failure
+MIN_NODES_INTERVAL_S = 2.0  # between two requests for the list of nodes, which may be long
+MIN_INTERVAL_S = 0.1  # between two runs: there are many events when many tasks start
 
 
 def dump(services: Iterable[RunningContainer]) -> str:
-    """Return what is written down of these services, without variables of other purposes."""
-    rows = []
+    """Return the record of these services, without their unrelated environment variables."""
+    items = []
     for service in services:
-        variables = [pair for pair in service.variables if is_known(setting(pair[0])[0])]
+        variables = [
+            pair for pair in service.variables if is_known_setting(parse_setting_key(pair[0])[0])
+        ]
         ports = [(port.inside, port.protocol, port.port) for port in service.ports]
-        rows.append(
+        items.append(
             {
                 "name": service.name,
                 "image": service.image,
@@ -46,88 +49,93 @@ def dump(services: Iterable[RunningContainer]) -> str:
                 "labels": service.labels,
             }
         )
-    return json.dumps(sorted(rows, key=lambda row: str(row["name"])))
+    return json.dumps(sorted(items, key=lambda item: str(item["name"])))
 
 
 def parse(text: str) -> tuple[RunningContainer, ...]:
-    """Return the services in this text of `dump`; raises HostError if it is none."""
+    """Read what `dump` has written; raises HostError for anything else."""
     try:
-        return tuple(_service(row) for row in json_text.parse(text or "[]"))
+        return tuple(_parse_service(item) for item in json_text.parse(text or "[]"))
     except (ValueError, KeyError, TypeError) as error:
         raise HostError("read", "the Swarm's services in Consul", error) from error
 
 
-def _service(row: JsonObject) -> RunningContainer:
+def _parse_service(item: JsonObject) -> RunningContainer:
     return RunningContainer(
         id="",
-        name=row["name"],
-        image=row["image"],
+        name=item["name"],
+        image=item["image"],
         pid=0,
         ports=tuple(
-            Published(inside, protocol, "", port) for inside, protocol, port in row["ports"]
+            Published(inside, protocol, "", port) for inside, protocol, port in item["ports"]
         ),
-        variables=tuple((key, value) for key, value in row["variables"]),
-        labels=tuple((key, value) for key, value in row["labels"]),
-        service=row["name"],
+        variables=tuple((key, value) for key, value in item["variables"]),
+        labels=tuple((key, value) for key, value in item["labels"]),
+        service=item["name"],
         is_everywhere=True,
     )
 
 
 @dataclass
-class Publisher:
-    """Keeps the record as the Swarm is, on a manager."""
+class IngressPublisher:
+    """On a manager, keeps Consul's records of the Swarm up to date, in a background thread.
+
+    Those are the ingress services, the drained nodes and the unschedulable tasks.
+    """
 
     host: Host
     containers: Containers
-    wake: Callback = lambda: None  # the agent's loop
+    wake: Callback = lambda: None  # wakes the agent's loop
     _spec: NodeSpec | None = None
-    _news: threading.Event = field(default_factory=threading.Event)
+    _wake_event: threading.Event = field(default_factory=threading.Event)
     _nodes_seen_at: float = float("-inf")  # by the monotonic clock
     _seen_updates: set[tuple[str, int]] = field(default_factory=set)  # services' ids and versions
 
-    def follow(self, spec: NodeSpec) -> None:
-        """Do as this spec says from now on; any thread can call it."""
+    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
+        """Use this spec from now on; any thread can call it."""
         is_first = self._spec is None
         self._spec = spec
         if is_first:
-            self._news.set()
+            self._wake_event.set()
 
     def run(self, stop: threading.Event) -> None:
-        """Do so until `stop`."""
-        background_thread.start("swarm", partial(self.containers.watch_swarm, self._news.set), stop)
-        background_thread.keep_up(self._settle_always, stop)
+        """Watch the Swarm and publish its changes, until `stop` is set."""
+        background_thread.start(
+            "swarm", partial(self.containers.watch_swarm, self._wake_event.set), stop
+        )
+        background_thread.keep_up(self._reconcile_until_stopped, stop)
 
-    def _settle_always(self, stop: threading.Event) -> None:
+    def _reconcile_until_stopped(self, stop: threading.Event) -> None:
         has_seen_nodes = True
         while not stop.is_set():
-            self._news.wait(LOOK_S if has_seen_nodes else NODES_S)
-            self._news.clear()
+            self._wake_event.wait(INTERVAL_S if has_seen_nodes else MIN_NODES_INTERVAL_S)
+            self._wake_event.clear()
             try:
                 has_seen_nodes = True
-                has_seen_nodes = self.look()
+                has_seen_nodes = self.publish_all()
             except HostError as error:
                 log.debug("%s", error)
-            stop.wait(PAUSE_S)
+            stop.wait(MIN_INTERVAL_S)
 
-    def look(self) -> bool:
-        """Write down the services, and who is drained; return False where that has to wait."""
+    def publish_all(self) -> bool:
+        """Update all three records; return False if those about nodes have to wait."""
         spec = self._spec
         if spec is None or not spec.is_server:
             return True
         if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
             return True  # a call would start an Engine that somebody has stopped
-        self.settle()
+        self.publish_services()
         self._wake_for_updates()
         now = self.host.clock.monotonic()
-        if now - self._nodes_seen_at < NODES_S:
+        if now - self._nodes_seen_at < MIN_NODES_INTERVAL_S:
             return False
         self._nodes_seen_at = now
-        drained_nodes.settle(self.host, Keys(spec.key_prefix))
-        unschedulable_tasks.settle(self.host, Keys(spec.key_prefix))
+        drained_nodes.publish(self.host, Keys(spec.key_prefix))
+        unschedulable_tasks.publish(self.host, Keys(spec.key_prefix))
         return True
 
     def _wake_for_updates(self) -> None:
-        """Wake the loop after a rollback or a change of ports: the step `drain` may have a part."""
+        """Wake the loop after a rollback or a change of ports: the step `drain` may have work."""
         updates = set()
         for service in self.host.engine.swarm_services():
             if service.is_rolled_back or service.has_new_endpoint:
@@ -136,11 +144,11 @@ class Publisher:
             self.wake()
         self._seen_updates = updates
 
-    def settle(self) -> None:
-        """Write the services down, if they have changed; raises HostError where no manager is.
+    def publish_services(self) -> None:
+        """Write the ingress services if they have changed; raises HostError if not on a manager.
 
-        What Consul has is read first, so that of two managers the one that has seen an older Swarm
-        does not overwrite the other's record.
+        Consul is read before the Swarm, so that a manager with an older view of the Swarm does not
+        overwrite another manager's record.
         """
         spec = self._spec
         if spec is None or not spec.is_server or spec.services == "off":

@@ -1,7 +1,7 @@
-"""Keeps Consul's list of this node's containers as they are.
+"""Keeps the services of this node's containers registered in Consul.
 
-It goes on beside the loop, in threads of its own, because a client must not wait for a round. It
-changes nothing on the machine, so it works on a paused node, too.
+It runs in background threads, because clients must not have to wait for a round of the agent. It
+changes nothing on the machine, so it also works on a paused node.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
+from nodeagent.features.services import ingress_services
 from nodeagent.features.services.container_services import PublishedService, offer_of
-from nodeagent.features.services.ingress_services import parse
 from nodeagent.machine import background_thread
 from nodeagent.machine.model import ABSENT, Registered
 from nodeagent.machine.protocols import Host
@@ -27,113 +28,116 @@ from nodeagent.steps.records.kv_keys import Keys
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 60.0  # between comparisons with Consul, which can have lost what it had
-RETRY_S = 1.0  # after a failure; twice as long after each more, up to LOOK_S
-# A port that is closed is tried again after a twentieth of the time that this has lasted, so what
-# opens is noticed 5 % late. After MAX_S Consul's own check is left, which is slower.
-SHARE = 0.05
-SHORTEST_S = 0.02
-LONGEST_S = 5.0
-MAX_S = 600.0
-GRACE_S = 1.0  # for as long a container may take to open its port, before Consul hears of it
+RESYNC_S = 60.0  # between two comparisons with Consul, which may have lost registrations
+RETRY_S = 1.0  # after a failure; it doubles with each further one, up to RESYNC_S
+# A closed port is probed again after a twentieth of the time for which it has been closed, so its
+# opening is noticed at most 5 % late. After MAX_PROBING_S that is left to Consul's own check, which
+# is slower.
+PROBE_BACKOFF_FACTOR = 0.05
+MIN_PROBE_INTERVAL_S = 0.02
+MAX_PROBE_INTERVAL_S = 5.0
+MAX_PROBING_S = 600.0
+GRACE_S = 1.0  # for a container to open its port, before it is registered as critical
 
 
 @dataclass(frozen=True)
-class _Known:
-    """What the last comparison found; `registered` is kept up to date after it."""
+class _ConsulView:
+    """What was last read from Consul; `registered` is kept up to date afterwards."""
 
     address: str  # this node's in its cluster; "" if nothing is to be in Consul
-    access: str  # tells this node's token in Consul from others
+    token_digest: str  # identifies this node's ACL token
     registered: dict[str, Registered]  # by the services' ids
-    everywhere: tuple[RunningContainer, ...]  # what the Swarm publishes on every node
+    ingress: tuple[RunningContainer, ...]  # what the Swarm publishes on every node
     expires: float  # by the monotonic clock
 
 
 @dataclass
 class Registrar:
-    """Registers services in the local Consul, and takes them out again."""
+    """Registers and deregisters services in the local Consul agent."""
 
     host: Host
     containers: Containers
-    _spec: NodeSpec | None = None  # None: nobody has told yet
-    _running: tuple[RunningContainer, ...] | None = None  # None: nobody has told yet
-    _known: _Known | None = None
-    _is_in_doubt: bool = False  # whether Consul still has what is known of it
+    _spec: NodeSpec | None = None  # None: not known yet
+    _running: tuple[RunningContainer, ...] | None = None  # None: not known yet
+    _view: _ConsulView | None = None
+    _needs_resync: bool = False  # Consul may no longer have what `_view` says
     _closed_since: dict[str, float] = field(default_factory=dict)  # by the service's id
     _refusals: dict[str, str] = field(default_factory=dict)  # the last one, by the service's id
-    _complaints: set[str] = field(default_factory=set)  # about containers' settings, once said
-    _news: threading.Event = field(default_factory=threading.Event)
+    _warnings: set[str] = field(default_factory=set)  # already logged, about containers' settings
+    _wake_event: threading.Event = field(default_factory=threading.Event)
 
     def run(self, stop: threading.Event) -> None:
-        """Do so until `stop`."""
-        background_thread.start("containers", partial(self.containers.watch, self.take), stop)
-        background_thread.keep_up(self._settle_always, stop)
+        """Watch the containers and keep Consul up to date, until `stop` is set."""
+        background_thread.start(
+            "containers", partial(self.containers.watch, self.set_containers), stop
+        )
+        background_thread.keep_up(self._reconcile_until_stopped, stop)
 
-    def _settle_always(self, stop: threading.Event) -> None:
+    def _reconcile_until_stopped(self, stop: threading.Event) -> None:
         retry_s = RETRY_S
         while not stop.is_set():
             try:
-                pause_s = self.settle()
+                pause_s = self.reconcile()
                 retry_s = RETRY_S
             except HostError as error:
                 log.debug("%s", error)
                 pause_s = retry_s
-                retry_s = min(2 * retry_s, LOOK_S)
-            self._news.wait(pause_s)
-            self._news.clear()
+                retry_s = min(2 * retry_s, RESYNC_S)
+            self._wake_event.wait(pause_s)
+            self._wake_event.clear()
 
-    def follow(self, spec: NodeSpec) -> None:
-        """Do as this spec says from now on; any thread can call it."""
+    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
+        """Use this spec from now on; any thread can call it."""
         before = self._spec
         self._spec = spec
         if before is None or before.services != spec.services:
-            self.look_again()
+            self.request_resync()
 
-    def take(self, running: tuple[RunningContainer, ...]) -> None:
-        """Go by these containers from now on; any thread can call it."""
+    def set_containers(self, running: tuple[RunningContainer, ...]) -> None:
+        """Replace the list of running containers; any thread can call it."""
         self._running = running
-        self._news.set()
+        self._wake_event.set()
 
-    def look_again(self) -> None:
-        """Compare with Consul soon, which may have been restarted; any thread can call it."""
-        self._is_in_doubt = True
-        self._news.set()
+    def request_resync(self) -> None:
+        """Read Consul again soon, as after its restart; any thread can call it."""
+        self._needs_resync = True
+        self._wake_event.set()
 
-    def settle(self) -> float:
-        """Make Consul's list right, and return after how many seconds to look again without news.
+    def reconcile(self) -> float:
+        """Update the registrations; return the seconds until the next run, if no event comes.
 
-        Raises HostError where Consul refuses a service, after all others are right.
+        Raises HostError if Consul refuses a service, after all the others are registered.
         """
         if self._running is None or self._spec is None:
-            return LOOK_S
-        known = self._compare(self._spec)
+            return RESYNC_S
+        view = self._consul_view(self._spec)
         wanted: dict[str, PublishedService] = {}
-        complaints: set[str] = set()
-        if known.address:
-            for container in (*self._running, *known.everywhere):
-                offer = offer_of(container, known.address, known.access)
-                wanted |= {service.id: service for service in offer.services}
-                complaints.update(offer.complaints)
-        for complaint in sorted(complaints - self._complaints):
-            log.warning("%s", complaint)
-        self._complaints = complaints
-        for id_ in sorted(known.registered.keys() - wanted.keys()):
+        warnings: set[str] = set()
+        if view.address:
+            for container in (*self._running, *view.ingress):
+                published = offer_of(container, view.address, view.token_digest)
+                wanted |= {service.id: service for service in published.services}
+                warnings.update(published.complaints)
+        for warning in sorted(warnings - self._warnings):
+            log.warning("%s", warning)
+        self._warnings = warnings
+        for id_ in sorted(view.registered.keys() - wanted.keys()):
             self.host.consul.deregister(id_)
-            del known.registered[id_]
-        for memory in (self._closed_since, self._refusals):
-            for id_ in memory.keys() - wanted.keys():
-                del memory[id_]
-        return self._register(wanted.values(), known.registered)
+            del view.registered[id_]
+        for by_id in (self._closed_since, self._refusals):
+            for id_ in by_id.keys() - wanted.keys():
+                del by_id[id_]
+        return self._reconcile_services(wanted.values(), view.registered)
 
-    def _register(
+    def _reconcile_services(
         self, services: Iterable[PublishedService], registered: dict[str, Registered]
     ) -> float:
-        """Do `settle`'s part for what is to be there."""
-        pause_s = LOOK_S
+        """Register the wanted services; returns and raises as `reconcile`."""
+        pause_s = RESYNC_S
         refusal: HostError | None = None
         for service in services:
             try:
-                service_pause_s = self._settle_one(service, registered)
+                service_pause_s = self._reconcile_service(service, registered)
                 pause_s = min(pause_s, service_pause_s)
                 self._refusals.pop(service.id, None)
             except HostError as error:
@@ -145,48 +149,52 @@ class Registrar:
             raise refusal
         return pause_s
 
-    def _compare(self, spec: NodeSpec) -> _Known:
-        """Return what Consul has, and ask it where that is in doubt."""
+    def _consul_view(self, spec: NodeSpec) -> _ConsulView:
+        """Return what Consul has: from the cache, unless that has expired or needs a resync."""
         now = self.host.clock.monotonic()
-        if self._known is None or self._is_in_doubt or now >= self._known.expires:
-            self._is_in_doubt = False
-            self._known = None
+        if self._view is None or self._needs_resync or now >= self._view.expires:
+            self._needs_resync = False
+            self._view = None
             registered = self.host.consul.container_services()
             address = identity.recorded_address(self.host.files)
             if not address:
                 raise HostError("read", paths.IDENTITY, "this node has no address yet")
             key = Keys(spec.key_prefix).published
             entry = self.host.consul.get(key).get(key, ABSENT)
-            self._known = _Known(
+            self._view = _ConsulView(
                 address="" if spec.services == "off" else address,
-                access=access_digest(self.host.files),
+                token_digest=access_digest(self.host.files),
                 registered=dict(registered),
-                everywhere=parse(entry.value),
-                expires=now + LOOK_S,
+                ingress=ingress_services.parse(entry.value),
+                expires=now + RESYNC_S,
             )
-        return self._known
+        return self._view
 
-    def _settle_one(self, service: PublishedService, registered: dict[str, Registered]) -> float:
-        """Register a service, if Consul has it otherwise; return when to look at it again.
+    def _reconcile_service(
+        self, service: PublishedService, registered: dict[str, Registered]
+    ) -> float:
+        """Register a service if its registration differs; return the seconds until its next check.
 
-        Consul itself would take up to half a minute to see that a port is open, also after its own
-        restart.
+        The port is probed here, because Consul would take up to half a minute to see that it is
+        open, also after its own restart.
         """
         present = registered.get(service.id)
         is_same = present is not None and present.digest == service.digest
-        is_right = present is not None and not (present.is_critical and service.is_healthy)
-        if is_same and is_right:
-            return LOOK_S
-        is_asked = service.is_probed and service.is_healthy
-        is_open = not is_asked or self.host.network.reaches(service.place)
-        pause_s = LOOK_S
+        is_status_right = present is not None and not (present.is_critical and service.is_healthy)
+        if is_same and is_status_right:
+            return RESYNC_S
+        needs_probe = service.is_probed and service.is_healthy
+        is_open = not needs_probe or self.host.network.reaches(service.place)
+        pause_s = RESYNC_S
         if is_open:
             self._closed_since.pop(service.id, None)
         else:
             closed_s = self._closed_s(service)
-            if closed_s < MAX_S:
-                pause_s = min(max(SHARE * closed_s, SHORTEST_S), LONGEST_S)
-            if is_same or closed_s < GRACE_S or service.is_everywhere:
+            if closed_s < MAX_PROBING_S:
+                pause_s = min(
+                    max(PROBE_BACKOFF_FACTOR * closed_s, MIN_PROBE_INTERVAL_S), MAX_PROBE_INTERVAL_S
+                )
+            if is_same or closed_s < GRACE_S or service.is_ingress:
                 return pause_s
         serial = int(1000 * self.host.clock.now())
         registration = service.registration(serial, is_open=is_open)

@@ -1,7 +1,7 @@
-"""Services whose tasks have left a node that is in use, and run nowhere else.
+"""Records the services whose tasks have left an active node, and run nowhere else.
 
-Only managers see that: to the node it looks like a task that was moved. So they write it into the
-cluster's record in Consul, where `diagnose` finds it on that node.
+Only managers see that: to the node it looks as if the task was moved. So they write it to Consul,
+where `diagnose` can read it on that node.
 """
 
 from __future__ import annotations
@@ -17,47 +17,51 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmTask
 from nodeagent.steps.records.kv_keys import Keys
 
-MAX_ROWS = 20  # each node reads the record in each round
-LONGEST = 200  # characters of a text in it
+MAX_ENTRIES = 20  # each node reads the record in each round
+MAX_TEXT_LENGTH = 200  # characters of a text in it
 
 
 class Row(NamedTuple):
-    """A service that one node has lost."""
+    """A service whose task has left a node, and cannot run on any other."""
 
     node: str
     service: str
-    error: str  # the Swarm's words
+    error: str  # the task's error, from the Swarm
     constraints: str
     since: float  # when a manager first saw it, in s since 1970
 
 
-class Record(NamedTuple):
+class UnschedulableRecord(NamedTuple):
     """What the managers have written."""
 
-    rows: list[Row]
-    names: dict[str, str]  # by id, of services that were rejected: a worker's log has only the id
+    services: list[Row]
+    names: dict[str, str]  # by id, of services with rejected tasks: a worker's log has only ids
 
 
-def parse(text: str) -> Record:
-    """Read the record; anything else is an empty one, and is written anew."""
+def parse(text: str) -> UnschedulableRecord:
+    """Read the record. A damaged one counts as empty, and is then written anew."""
     try:
-        rows, names = json_text.parse(text)
-        return Record([_row(*row) for row in rows], {id_: str(name) for id_, name in names.items()})
+        services, names = json_text.parse(text)
+        return UnschedulableRecord(
+            [_parse_entry(*lost) for lost in services],
+            {id_: str(name) for id_, name in names.items()},
+        )
     except (ValueError, TypeError, AttributeError):
-        return Record([], {})
+        return UnschedulableRecord([], {})
 
 
-def _row(node: str, service: str, error: str, constraints: str, since: float) -> Row:
+def _parse_entry(node: str, service: str, error: str, constraints: str, since: float) -> Row:
     return Row(str(node), str(service), str(error), str(constraints), json_text.time_of(since))
 
 
-def settle(host: Host, keys: Keys) -> None:
-    """Keep the record as the Swarm is; raises HostError where this is no manager.
+def publish(host: Host, keys: Keys) -> None:
+    """Update the record from the Swarm; raises HostError if this node is not a manager.
 
-    A node that is drained or down is left out: that is why it has no tasks, and is said already.
+    A node that is drained or down is left out: that explains why it has no tasks, and is reported
+    already.
     """
     entry = host.consul.get(keys.stranded).get(keys.stranded, ABSENT)
-    first_seen = {(row.node, row.service): row.since for row in parse(entry.value).rows}
+    first_seen = {(lost.node, lost.service): lost.since for lost in parse(entry.value).services}
     lacking = host.engine.swarm_tasks_of_lacking()
     nodes = host.engine.swarm_nodes() if lacking else ()
     in_use = {
@@ -65,23 +69,30 @@ def settle(host: Host, keys: Keys) -> None:
         for node in nodes
         if (node.availability, node.state) == ("active", "ready")
     }
-    rows = {}
+    services = {}
     names: dict[str, str] = {}
     for service, tasks in lacking.items():
         names |= {task.service_id: service for task in tasks if task.state == "rejected"}
-        for node_id, task in _stranded(tasks):
+        for node_id, task in _unschedulable(tasks):
             if node_id in in_use:
-                place = (in_use[node_id], service)
+                key = (in_use[node_id], service)
                 constraints = " ".join(section(task.spec, "Placement").get("Constraints") or ())
-                since = first_seen.get(place, host.clock.now())
-                rows[place] = Row(*place, task.error[:LONGEST], constraints[:LONGEST], since)
-    text = json.dumps([sorted(rows.values())[:MAX_ROWS], dict(sorted(names.items())[:MAX_ROWS])])
+                since = first_seen.get(key, host.clock.now())
+                services[key] = Row(
+                    *key, task.error[:MAX_TEXT_LENGTH], constraints[:MAX_TEXT_LENGTH], since
+                )
+    text = json.dumps(
+        [sorted(services.values())[:MAX_ENTRIES], dict(sorted(names.items())[:MAX_ENTRIES])]
+    )
     if text != (entry.value or "[[], {}]"):
         host.consul.transact(Op("cas", keys.stranded, text, index=entry.index))
 
 
-def _stranded(tasks: Sequence[SwarmTask]) -> Iterator[tuple[str, SwarmTask]]:
-    """Yield the id of a replica's last node, and its task that finds no other or was given up."""
+def _unschedulable(tasks: Sequence[SwarmTask]) -> Iterator[tuple[str, SwarmTask]]:
+    """Yield the id of the last node and the task of each replica that is stuck.
+
+    That is a task that finds no node, or one that has failed and is not restarted.
+    """
     replicas: dict[int | str, list[SwarmTask]] = {}
     for task in sorted(tasks, key=lambda task: task.changed_at):
         replicas.setdefault(task.slot or task.node_id, []).append(task)  # global ones have no slot

@@ -1,106 +1,72 @@
-"""What Consul's KV has of the cluster's backups, and of its restoration from one.
+"""The records of a cluster's backups and of its restore, in Consul's KV store and in local files.
 
-Servers write these records. Each `parse` takes what any release has written, and anything else for
-no record.
+Servers write them. Each `parse` accepts what any release has written, and treats anything else as
+if there were no record. All times are in seconds since 1970.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Literal, TypeVar
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
 
-from nodeagent.machine import json_text, records
-
-T = TypeVar("T")
-_GARBLED = (ValueError, TypeError, KeyError, AttributeError, OverflowError)
-_PLAIN_TYPES: Mapping[str, Any] = {"str": str, "int": int, "float": json_text.time_of, "bool": bool}
-
-
-def from_json(cls: type[T], data: Any, **others: Any) -> T:
-    """Return a data class from JSON, without keys that it lacks; raises one of _GARBLED.
-
-    `others` are the fields that are neither texts nor numbers.
-    """
-    values = dict(others)
-    data_class: Any = cls  # mypy has no name for "any data class"
-    for key in fields(data_class):
-        if key.name in data and key.name not in others:
-            values[key.name] = _PLAIN_TYPES[str(key.type)](data[key.name])
-    return cls(**values)
-
-
-def dump(record: Any) -> str:
-    return records.dump(record)
+from nodeagent.machine import records
+from nodeagent.machine.records import Key, Seconds
 
 
 @dataclass(frozen=True)
-class Stored:
-    """One backup's file."""
+class StoredBackup:
+    """The file of one backup."""
 
     name: str  # see features/backups/retention.py
     sha256: str
-    size: int
-    is_sent: bool = False  # `backups.send` has taken it
+    size: int  # in bytes
+    is_sent: bool = False  # the command `backups.send` has succeeded for it
 
 
 @dataclass(frozen=True)
-class Failure:
-    """The last attempt at something that has not worked since."""
+class BackupFailure:
+    """The last failed attempt at something that has not succeeded since."""
 
-    at: float  # in s since 1970, as all times here
-    words: str
+    at: Seconds
+    error: Annotated[str, Key("words")]
 
 
 @dataclass(frozen=True)
-class Index:
-    """The backups that the last server to take one has."""
+class BackupIndex:
+    """The cluster's list of backups: those on the server that took the last one."""
 
-    backups: tuple[Stored, ...] = ()  # the oldest first
-    taken_at: float = 0.0
-    sent_at: float = 0.0  # when the newest that has left the cluster was taken
-    keepers: tuple[str, ...] = ()  # the workers that keep copies
-    # By the name of a server that could take none, or by `backups.before` or `backups.send`.
-    failures: Mapping[str, Failure] = field(default_factory=dict)
+    backups: tuple[StoredBackup, ...] = ()  # the oldest first
+    taken_at: Seconds = 0.0  # of the newest backup
+    sent_at: Seconds = 0.0  # when the newest backup that has left the cluster was taken
+    replica_holders: Annotated[tuple[str, ...], Key("keepers")] = ()  # workers that store copies
+    # The key is `backups.before`, `backups.send`, or the name of a server whose backup failed.
+    failures: Mapping[str, BackupFailure] = field(default_factory=dict)
 
     @classmethod
-    def parse(cls, text: str) -> Index:
-        try:
-            data = json_text.parse(text)
-            failures = {str(of): from_json(Failure, each) for of, each in data["failures"].items()}
-            return from_json(
-                cls,
-                data,
-                backups=tuple(from_json(Stored, each) for each in data["backups"]),
-                keepers=tuple(map(str, data["keepers"])),
-                failures=failures,
-            )
-        except _GARBLED:
-            return cls()
+    def parse(cls, text: str) -> BackupIndex:
+        return records.parse(cls, text) or cls()
 
 
-Work = Literal["", "backup", "restore consul", "restore swarm"]
+ClaimedWork = Literal["", "backup", "restore consul", "restore swarm"]
 
 
 @dataclass(frozen=True)
-class Claim:
-    """Which server is at work, by compare-and-set.
+class BackupClaim:
+    """The cluster-wide lock on backups and restores, which a server takes by compare-and-set.
 
-    A backup's snapshot of Consul has the claim under which it was taken. So that claim is back once
-    the snapshot is restored, and tells new servers that the rest is still to be done.
+    A backup's Consul snapshot contains the claim under which it was taken. Restoring the snapshot
+    therefore restores that claim, which shows new servers that the rest is still to be done.
     """
 
-    work: str = ""  # a `Work`
+    work: str = ""  # a `ClaimedWork`; "": nobody holds the claim
     node: str = ""
-    backup: str = ""  # its id
-    since: float = 0.0
+    backup_id: Annotated[str, Key("backup")] = ""
+    since: Seconds = 0.0
 
     @classmethod
-    def parse(cls, text: str) -> Claim:
-        try:
-            return from_json(cls, json_text.parse(text))
-        except _GARBLED:
-            return cls()
+    def parse(cls, text: str) -> BackupClaim:
+        return records.parse(cls, text) or cls()
 
 
 @dataclass(frozen=True)
@@ -110,73 +76,61 @@ class FormerNode:
     name: str
     is_server: bool
     address: str
-    machine: str  # its id in Consul
-    entry: str = ""  # its id in a native Swarm
+    consul_id: Annotated[str, Key("machine")]
+    swarm_node_id: Annotated[str, Key("entry")] = ""  # "": it is in no native Swarm
     availability: str = "active"
     labels: Mapping[str, str] = field(default_factory=dict)
-    tokens: tuple[str, ...] = ()  # the descriptions of a worker's in Consul
-
-    @classmethod
-    def of(cls, data: Any) -> FormerNode:
-        labels = {str(name): str(value) for name, value in data["labels"].items()}
-        return from_json(cls, data, labels=labels, tokens=tuple(map(str, data["tokens"])))
+    tokens: tuple[str, ...] = ()  # the descriptions of a worker's ACL tokens
 
 
 @dataclass(frozen=True)
 class Restored:
-    """From which backup this cluster has come back, and who is still missed."""
+    """Which backup this cluster was restored from, and which of its nodes are still missing."""
 
-    sha256: str  # of the file
-    taken_at: float
-    at: float
+    sha256: str  # of the backup's file
+    taken_at: Seconds
+    at: Seconds  # when the restore began
     node: str  # the server that restores the Swarm
-    address: str  # that server's
-    is_done: bool = False  # Consul and Swarm are back: nodes may join
-    vacant: tuple[FormerNode, ...] = ()  # neither back, nor replaced
-    seated: tuple[str, ...] = ()  # ids in Consul of the machines that are back, or replace one
-    workers: tuple[str, ...] = ()  # the backup's, by their ids in the Swarm; 0.2.0 writes none
+    address: str  # of that server
+    is_done: bool = False  # Consul and the Swarm are restored, so nodes may join
+    # The former nodes that have neither returned nor been replaced.
+    unassigned: Annotated[tuple[FormerNode, ...], Key("vacant")] = ()
+    # The Consul node ids of the machines that have returned, or replace a former node.
+    assigned: Annotated[tuple[str, ...], Key("seated")] = ()
+    workers: tuple[str, ...] = ()  # the Swarm node ids of the backup's workers; 0.2.0 writes none
 
     @classmethod
     def parse(cls, text: str) -> Restored | None:
-        try:
-            data = json_text.parse(text)
-            vacant = tuple(map(FormerNode.of, data["vacant"]))
-            seated = tuple(map(str, data["seated"]))
-            workers = tuple(map(str, data.get("workers", ())))
-            return from_json(cls, data, vacant=vacant, seated=seated, workers=workers)
-        except _GARBLED:
-            return None
+        return records.parse(cls, text)
 
 
 @dataclass(frozen=True)
 class Summary:
-    """What this node has last heard of the backups (paths.BACKUP_SUMMARY); anybody may read it."""
+    """The state of the backups as this node last read it (paths.BACKUP_SUMMARY); world-readable."""
 
-    every_s: int = 0  # 0: the spec asks for none
-    since: float = 0.0  # when the last one was taken; without any, when this node began to wait
-    taken_at: float = 0.0
-    sent_at: float = 0.0
-    tried_at: float = 0.0  # the last attempt, whether it worked or not
-    has_command: bool = False  # `backups.send`
-    trouble: str = ""
-    vacant: str = ""  # the labels that wait for a new machine, in words
+    every_s: int = 0  # 0: the spec asks for no backups
+    since: Seconds = 0.0  # `taken_at`; if there is no backup, when this node began to wait for one
+    taken_at: Seconds = 0.0
+    sent_at: Seconds = 0.0
+    tried_at: Seconds = 0.0  # the last attempt, whether it succeeded or not
+    has_command: bool = False  # the spec has `backups.send`
+    # What has failed. It contains each key of `BackupIndex.failures`, which `diagnose` relies on.
+    trouble: Annotated[str, Key("trouble")] = ""
+    # The former nodes whose labels no new machine has yet, as text.
+    unassigned: Annotated[str, Key("vacant")] = ""
 
     @classmethod
     def parse(cls, text: str | None) -> Summary | None:
-        try:
-            return from_json(cls, json_text.parse(text or ""))
-        except _GARBLED:
-            return None
+        return records.parse(cls, text)
 
 
 @dataclass(frozen=True)
 class Progress:
-    """How far this server's restoration has come (paths.RESTORE_PROGRESS)."""
+    """How far the restore has got on this server (paths.RESTORE_PROGRESS)."""
 
-    message: Annotated[str, records.Key("sentence")] = (
-        "the restoration to begin"  # completes "waits for", or says what blocks it
-    )
-    fix: str = ""  # only where it is blocked
+    # It completes "waits for", or says what blocks the restore.
+    message: Annotated[str, Key("sentence")] = "the restore to begin"
+    fix: str = ""  # only if it is blocked
     is_done: bool = False
 
     @classmethod

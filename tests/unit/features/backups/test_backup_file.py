@@ -1,4 +1,4 @@
-"""A backup's file: what is written is read, and anything else is refused with a sentence."""
+"""A backup's file: what is written is read, and anything else is refused with a message."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ def test_what_is_written_is_read(tmp_path: Path, size: int) -> None:
 def test_no_byte_can_be_changed_and_no_end_cut_off(tmp_path: Path) -> None:
     path, _ = written(tmp_path)
     whole = path.read_bytes()
-    for place in range(len(whole)):
-        flipped = whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :]
-        for other in (flipped, whole[:place]):
+    for position in range(len(whole)):
+        flipped = whole[:position] + bytes([whole[position] ^ 1]) + whole[position + 1 :]
+        for other in (flipped, whole[:position]):
             path.write_bytes(other)
             with pytest.raises(RefusedError):
                 backup_file.read(path, KEY)
@@ -64,17 +64,17 @@ def test_whole_pieces_cannot_be_cut_off(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "key", "words"),
+    ("old", "new", "key", "message"),
     [
         (b"", b"", bytes(32), "another key: it needs the secrets.json of cluster demo"),
         (b"backup 1", b"backup 2", KEY, "has format 2, and this nodeagent reads up to 1: use the"),
         (b"nodeagent", b"<html>", KEY, "is no backup of nodeagent's"),
     ],
 )
-def test_another_file(tmp_path: Path, old: bytes, new: bytes, key: bytes, words: str) -> None:
+def test_another_file(tmp_path: Path, old: bytes, new: bytes, key: bytes, message: str) -> None:
     path, _ = written(tmp_path)
     path.write_bytes(path.read_bytes().replace(old, new, 1))
-    with pytest.raises(RefusedError, match=words):
+    with pytest.raises(RefusedError, match=message):
         backup_file.read(path, key)
 
 
@@ -88,7 +88,7 @@ def test_nothing_is_unpacked_over_a_file_or_outside(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
-def test_it_leaves_room_on_the_disk(tmp_path: Path) -> None:
+def test_it_leaves_free_space_on_the_disk(tmp_path: Path) -> None:
     spare_bytes = 2 * shutil.disk_usage(tmp_path).total
     with pytest.raises(OSError, match="of its disk would be left"):
         backup_file.write(tmp_path / "new", "demo", KEY, {}, tmp_path / "none", spare_bytes)
@@ -119,12 +119,12 @@ def test_a_snapshot_of_consul_that_broke_off_is_none() -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "words"),
+    ("command", "message"),
     [
         ("echo one; echo two >&2; exit 4", "exit code 4: two"),
         ("sleep 60 & echo $! >pid; wait", "it has not ended in 1 s"),
     ],
 )
-def test_an_owners_command_that_fails(tmp_path: Path, command: str, words: str) -> None:
-    with pytest.raises(HostError, match=words):
+def test_an_owners_command_that_fails(tmp_path: Path, command: str, message: str) -> None:
+    with pytest.raises(HostError, match=message):
         LocalBackupTools().run_owners(command, tmp_path, 1)

@@ -1,4 +1,4 @@
-"""Who gets whose labels after a restoration."""
+"""Which new machine gets the labels of which former node after a restore."""
 
 from __future__ import annotations
 
@@ -36,33 +36,44 @@ def new(name: str) -> Member:
         pytest.param("s1 s2 s3 w1", "sa", "s1>sa s2>- s3>-", id="fewer servers"),
     ],
 )
-def test_pairs(lost: str, come: str, expected: str) -> None:
-    pairs = replacement_nodes.pairs([*map(former, lost.split())], [*map(new, come.split())])
-    assert " ".join(f"{old.name}>{heir.name if heir else '-'}" for old, heir in pairs) == expected
+def test_match_replacements(lost: str, come: str, expected: str) -> None:
+    pairs = replacement_nodes.match_replacements(
+        [*map(former, lost.split())], [*map(new, come.split())]
+    )
+    assert (
+        " ".join(
+            f"{old.name}>{replacement.name if replacement else '-'}" for old, replacement in pairs
+        )
+        == expected
+    )
 
 
-def seat(members: list[Member], now: float = 0, seated: tuple[str, ...] = ()) -> list[str]:
-    restored = Restored("", 0, 0, "", "", True, (former("w1"), former("w2")), seated)
+def assign_replacements(
+    members: list[Member], now: float = 0, assigned: tuple[str, ...] = ()
+) -> list[str]:
+    restored = Restored("", 0, 0, "", "", True, (former("w1"), former("w2")), assigned)
     entries = {Keys(SPEC.key_prefix).restored: Entry(value="", index=1)}
     descriptions = ("old token of w1", "new token of w1", "old token of w2")
     tokens = {each: Token(each, policies=(), description=each) for each in descriptions}
     return [
         str(change)
-        for change in replacement_nodes.seat(SPEC, entries, members, tokens, restored, now)
+        for change in replacement_nodes.assign_replacements(
+            SPEC, entries, members, tokens, restored, now
+        )
     ]
 
 
-def test_a_survivor_is_nobodys_heir() -> None:
+def test_a_survivor_replaces_nobody() -> None:
     survivor = Member("w1", "", alive=True, server=False, node_id="old w1")
-    assert seat([survivor]) == ["note which nodes are still missed: w2"]
+    assert assign_replacements([survivor]) == ["record which nodes are still missing: w2"]
 
 
 def test_nobody_inherits_twice() -> None:
-    assert seat([new("x1"), new("x2")], seated=("new x1",)) == []
+    assert assign_replacements([new("x1"), new("x2")], assigned=("new x1",)) == []
 
 
-def test_an_heir_of_the_same_name_gets_that_name_free() -> None:
-    changes = seat([new("w1")])
+def test_a_replacement_of_the_same_name_gets_that_name_free() -> None:
+    changes = assign_replacements([new("w1")])
     assert changes[0] == "give w1 the labels and the availability of the former w1"
     assert [each for each in changes if "token" in each] == [
         "delete Consul's token for old token of w1"
@@ -70,5 +81,7 @@ def test_an_heir_of_the_same_name_gets_that_name_free() -> None:
 
 
 def test_after_a_day_a_new_machine_inherits_nothing() -> None:
-    late = replacement_nodes.VACANT_S + 1
-    assert seat([new("x1"), new("x2")], now=late) == ["note which nodes are still missed: none"]
+    late = replacement_nodes.MAX_UNASSIGNED_S + 1
+    assert assign_replacements([new("x1"), new("x2")], now=late) == [
+        "record which nodes are still missing: none"
+    ]

@@ -5,6 +5,9 @@ from __future__ import annotations
 import copy
 from unittest.mock import Mock
 
+import pytest
+
+from nodeagent import cli
 from nodeagent.features.backups.restore_object import bring_back
 from nodeagent.machine.backup_tools import BackupTools
 from tests.unit.features.backups.test_backup_file import kept
@@ -21,3 +24,17 @@ def test_networks_in_the_deprecated_field_are_sent_in_the_tasks_template() -> No
     _, sent, _ = tools.swarm_create.call_args.args
     assert sent["TaskTemplate"]["Networks"] == networks
     assert "Networks" not in sent
+
+
+@pytest.mark.parametrize("option", ["--restore-object", "--bring-back", "--b"])
+def test_the_former_option_works_and_is_named_nowhere(
+    option: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    parser = cli.make_parser(["backup"])
+    assert parser.parse_args(["backup", option, "secret/db"]).restore_object == "secret/db"
+    for arguments in (["--help"], [option], [option, "secret/db", "--now"]):
+        with pytest.raises(SystemExit):
+            parser.parse_args(["backup", *arguments])
+        output = "".join(capsys.readouterr())
+        assert "--restore-object" in output
+        assert "bring-back" not in output

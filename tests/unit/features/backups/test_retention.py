@@ -11,11 +11,12 @@ from nodeagent import paths
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import Cycle
 from nodeagent.features.backups import retention, status_text
-from nodeagent.features.backups.timer import FIRST_S, BackupTimer
+from nodeagent.features.backups.timer import FIRST_BACKUP_DELAY_S, BackupTimer
+from nodeagent.machine import records
 from nodeagent.machine.model import Op
 from nodeagent.spec import spec
 from nodeagent.steps.records import backup_records
-from nodeagent.steps.records.backup_records import Failure, Index, Stored, Summary
+from nodeagent.steps.records.backup_records import BackupFailure, BackupIndex, StoredBackup, Summary
 from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
@@ -29,11 +30,11 @@ def name(hours_ago: float, now: float = NOW) -> str:
     return retention.file_name("demo", now - hours_ago * HOUR, SHA256)
 
 
-def after_a_year(most: int) -> list[str]:
+def after_a_year(max_bytes: int) -> list[str]:
     """Return the times of what is left of hourly backups of one byte each."""
     here: set[str] = set()
     for hours_ago in [*range(400 * 24, 48, -12), *range(48, -1, -1)]:
-        here = retention.kept(dict.fromkeys([*here, name(hours_ago)], 1), most)
+        here = retention.retained(dict.fromkeys([*here, name(hours_ago)], 1), max_bytes)
     return [each[9:16] for each in sorted(here, reverse=True)]
 
 
@@ -54,22 +55,30 @@ def test_within_a_size_the_days_count_first_and_the_newest_always() -> None:
 
 def test_other_files_are_no_backups() -> None:
     others = [".download", "notes.backup", name(0).replace("1226", "1326"), f"../{name(0)}"]
-    assert retention.backups_among([*others, name(0), name(1)]) == [name(1), name(0)]
+    assert retention.backup_names([*others, name(0), name(1)]) == [name(1), name(0)]
 
 
-def test_a_former_keeper_removes_its_copies_only_for_a_newer_one() -> None:
+def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> None:
     here = [name(1)]
-    assert retention.spare_copies(Index(taken_at=NOW, keepers=("other",)), here) == here
-    assert retention.spare_copies(Index(taken_at=NOW - 2 * HOUR, keepers=("other",)), here) == []
-    assert retention.spare_copies(Index(), here) == []
+    assert (
+        retention.obsolete_copies(BackupIndex(taken_at=NOW, replica_holders=("other",)), here)
+        == here
+    )
+    assert (
+        retention.obsolete_copies(
+            BackupIndex(taken_at=NOW - 2 * HOUR, replica_holders=("other",)), here
+        )
+        == []
+    )
+    assert retention.obsolete_copies(BackupIndex(), here) == []
 
 
-def starts(machine: Machine, index: Index, minutes: int, **keys: str) -> list[int]:
+def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: str) -> list[int]:
     """Return in which minutes the agent starts the unit, if that never gets anything done."""
     node_spec = replace(machine.spec, backups=spec.Backups(**keys))
     key = Keys(node_spec.key_prefix).backup_index
     ready_cluster_server = machine.world.machines["server11"]
-    ready_cluster_server.host.consul.transact(Op("set", key, backup_records.dump(index)))
+    ready_cluster_server.host.consul.transact(Op("set", key, records.dump(index)))
     backups = BackupTimer(machine.host)
     started = []
     for minute in range(minutes):
@@ -85,41 +94,43 @@ def test_when_one_is_taken() -> None:
     def of_server(minutes: int, age_s: float | None = None, **keys: str) -> list[int]:
         server = ready_cluster().machines["server12"]
         taken_at = 0.0 if age_s is None else server.host.clock.now() - age_s
-        return starts(server, Index(taken_at=taken_at), minutes, **keys)
+        return starts(server, BackupIndex(taken_at=taken_at), minutes, **keys)
 
-    assert of_server(16) == [FIRST_S // 60, FIRST_S // 60 + 5]
+    assert of_server(16) == [FIRST_BACKUP_DELAY_S // 60, FIRST_BACKUP_DELAY_S // 60 + 5]
     assert of_server(12, age_s=50 * 60) == [10]
     assert of_server(1, age_s=-2 * HOUR) == [0], "by a clock that was wrong"
     assert of_server(70, every="never") == []
-    assert starts(ready_cluster().machines["worker21"], Index(), 70) == []
+    assert starts(ready_cluster().machines["worker21"], BackupIndex(), 70) == []
 
 
 def test_a_server_that_has_failed_lets_the_others_try_first() -> None:
     for node, expected in (("server11", [5]), ("server12", [0, 5])):
         machine = ready_cluster().machines[node]
-        failures = {"server11": Failure(machine.host.clock.now(), "no room")}
-        assert starts(machine, Index(taken_at=1, failures=failures), 6) == expected
+        failures = {"server11": BackupFailure(machine.host.clock.now(), "disk full")}
+        assert starts(machine, BackupIndex(taken_at=1, failures=failures), 6) == expected
 
 
 @pytest.mark.parametrize(
-    ("keepers", "has_it", "is_paused", "expected"),
+    ("replica_holders", "has_it", "is_paused", "expected"),
     [
-        pytest.param(("worker21",), False, False, [0], id="a keeper lacks it"),
-        pytest.param(("worker21",), True, False, [], id="a keeper has it"),
+        pytest.param(("worker21",), False, False, [0], id="a replica holder lacks it"),
+        pytest.param(("worker21",), True, False, [], id="a replica holder has it"),
         pytest.param(("worker21",), False, True, [], id="paused"),
-        pytest.param(("worker22",), False, False, [], id="no keeper"),
+        pytest.param(("worker22",), False, False, [], id="no replica holder"),
     ],
 )
 def test_when_one_is_copied(
-    keepers: tuple[str, ...], has_it: bool, is_paused: bool, expected: list[int]
+    replica_holders: tuple[str, ...], has_it: bool, is_paused: bool, expected: list[int]
 ) -> None:
     worker = ready_cluster().machines["worker21"]
     now = worker.host.clock.now()
-    stored = Stored(name(0, now), SHA256, 1000)
+    stored = StoredBackup(name(0, now), SHA256, 1000)
     for path, is_there in ((paths.BACKUPS / stored.name, has_it), (paths.PAUSED, is_paused)):
         if is_there:
             worker.files.write(path, "", 0o600)
-    assert starts(worker, Index((stored,), now, keepers=keepers), 3) == expected
+    assert (
+        starts(worker, BackupIndex((stored,), now, replica_holders=replica_holders), 3) == expected
+    )
     summary = worker.files.read(paths.BACKUP_SUMMARY) or ""
     assert Summary.parse(summary) == Summary(HOUR, now, now, tried_at=now)
 
@@ -128,7 +139,7 @@ def test_when_one_is_copied(
     "text", ["", "[]", "{}", '{"backups": [1], "keepers": [], "failures": {}}']
 )
 def test_a_garbled_record_is_none(text: str) -> None:
-    assert Index.parse(text) == Index()
+    assert BackupIndex.parse(text) == BackupIndex()
     assert backup_records.Restored.parse(text) is None
 
 
@@ -149,11 +160,11 @@ def test_a_garbled_record_is_none(text: str) -> None:
             "backups.send has failed: sudo nodeagent backup",
         ),
         (
-            Summary(HOUR, 0, NOW, NOW, vacant="worker2 (disk=fast)"),
+            Summary(HOUR, 0, NOW, NOW, unassigned="worker2 (disk=fast)"),
             "the last is 0 s old, and has left the cluster; restored, and no new machine has the "
             "labels of worker2 (disk=fast) yet",
         ),
     ],
 )
-def test_in_words(summary: Summary, expected: str) -> None:
+def test_status_message(summary: Summary, expected: str) -> None:
     assert status_text.message(summary, NOW) == expected

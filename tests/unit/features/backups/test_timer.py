@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from nodeagent import paths
+from nodeagent.machine import records
 from nodeagent.machine.model import Entry, Op, SwarmInfo
 from nodeagent.spec.spec import Restore
-from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import Progress, Restored
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm import manager_redirect
@@ -27,18 +27,16 @@ def test_a_new_server_makes_no_swarm_before_the_backup_is_back() -> None:
     spec = replace(make_spec(), servers=1, join=(), restore=RESTORE)
     server = world.machine(spec, "10.10.0.11")
 
-    def sentence_with(progress: Progress) -> str:
-        server.files.write(paths.RESTORE_PROGRESS, backup_records.dump(progress), 0o600)
+    def message_with(progress: Progress) -> str:
+        server.files.write(paths.RESTORE_PROGRESS, records.dump(progress), 0o600)
         return [cycle(server) for _ in range(4)][-1].message
 
-    assert sentence_with(Progress("a thing")) == "waiting at quorum: a thing"
+    assert message_with(Progress("a thing")) == "waiting at quorum: a thing"
     assert [each[-1] for each in server.systemd.executed if "systemd-run" in each] == [
         "restore-here"
     ]
-    assert (
-        sentence_with(Progress("no file", fix="copy it")) == "blocked at quorum: no file; copy it"
-    )
-    assert sentence_with(Progress(is_done=True)).startswith("ready")
+    assert message_with(Progress("no file", fix="copy it")) == "blocked at quorum: no file; copy it"
+    assert message_with(Progress(is_done=True)).startswith("ready")
 
 
 def test_a_server_that_has_been_in_a_swarm_restores_nothing() -> None:
@@ -53,7 +51,7 @@ def test_a_server_that_has_been_in_a_swarm_restores_nothing() -> None:
 def worker_plan(known: str, managers: str = "", is_restored: bool = True) -> list[str] | None:
     """The addresses are given by their last numbers; the backup is from the time 0."""
     worker = ready_cluster().machines["worker21"]
-    restored = backup_records.dump(Restored("", 0, 99 * HOUR, "server11", "10.10.0.11"))
+    restored = records.dump(Restored("", 0, 99 * HOUR, "server11", "10.10.0.11"))
     entries = {Keys(worker.spec.key_prefix).restored: Entry(value=restored, index=1)}
     swarm = SwarmInfo(managers=tuple(f"10.10.0.{each}:2377" for each in known.split()))
     present = {f"10.10.0.{each}:2377": True for each in managers.split()}
@@ -92,7 +90,7 @@ def test_a_worker_whose_managers_have_the_old_addresses_restarts_for_an_old_back
     info = worker.host.engine.info()
     assert info is not None
     at = worker.clock.now() + restored_in_s
-    record = json.loads(backup_records.dump(Restored("", at - age_h * HOUR, at, "", "", True)))
+    record = json.loads(records.dump(Restored("", at - age_h * HOUR, at, "", "", True)))
     record["workers"] = [info.swarm.node_id if is_in_backup else "another"]
     key = Keys(worker.spec.key_prefix).restored
     world.machines["server11"].host.consul.transact(Op("set", key, json.dumps(record)))

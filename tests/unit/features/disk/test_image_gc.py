@@ -1,4 +1,4 @@
-"""The step `room`: which images go, and on whose word."""
+"""Image garbage collection: which images are removed, and by whose answer."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import pytest
 from nodeagent.converge.cycle import StepResult, run_cycle
 from nodeagent.errors import HostError
 from nodeagent.features.disk import image_gc, image_origins, image_ref_hashes, in_use_query
-from nodeagent.features.disk.image_origins import Origins
-from nodeagent.features.disk.in_use_query import Question
+from nodeagent.features.disk.image_origins import ImageOrigins
+from nodeagent.features.disk.in_use_query import InUseQuery
 from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine.engine_images import ImageStore, StoredImage
@@ -86,7 +86,7 @@ def test_what_a_service_needs(
     swarm_service: SwarmService, stored: StoredImage, is_needed: bool
 ) -> None:
     needed = image_ref_hashes.of_services([Workload(swarm_service, ())])
-    assert bool(needed & image_ref_hashes.of_images([stored])) == is_needed
+    assert bool(needed & image_ref_hashes.hash_images([stored])) == is_needed
 
 
 NAMELESS = {"tags": (), "digests": (), "is_pulled": False}
@@ -96,12 +96,12 @@ TASK = {"task_names": ("app:1",)}
 @pytest.mark.parametrize(
     ("fields", "services", "origin"),
     [
-        pytest.param(TASK, None, "brought", id="a task has its tag"),
-        pytest.param({"tags": (), "task_names": (PINNED,)}, None, "brought", id="pinned"),
-        pytest.param({"tags": (), "task_names": (ONE.id,)}, None, "brought", id="tag moved on"),
+        pytest.param(TASK, None, "swarm", id="a task has its tag"),
+        pytest.param({"tags": (), "task_names": (PINNED,)}, None, "swarm", id="pinned"),
+        pytest.param({"tags": (), "task_names": (ONE.id,)}, None, "swarm", id="tag moved on"),
         pytest.param({**TASK, "is_pulled": False}, None, "by hand", id="built for a service"),
-        pytest.param({}, None, "undecided", id="no container, and no word of services"),
-        pytest.param({}, [service("app:1")], "brought", id="its task has no container yet"),
+        pytest.param({}, None, "undecided", id="no container, and no answer about services"),
+        pytest.param({}, [service("app:1")], "swarm", id="its task has no container yet"),
         pytest.param(NAMELESS, [], "undecided", id="in the middle of its pull"),
         pytest.param({}, [], "by hand", id="pulled by hand"),
         pytest.param({"tags": ()}, [], "by hand", id="pulled by hand, by digest"),
@@ -113,18 +113,18 @@ def test_whose_a_new_image_is(
     fields: dict[str, Any], services: list[SwarmService] | None, origin: str
 ) -> None:
     new = image("app:1", **fields)
-    asked = frozenset() if services is None else image_ref_hashes.of_images([new])
+    asked = frozenset() if services is None else image_ref_hashes.hash_images([new])
     needed = image_ref_hashes.of_services(Workload(each, ()) for each in services or ())
-    found = Origins().updated([new], asked, needed)
-    assert (new.id in found.brought, new.id in found.by_hand) == (
-        origin == "brought",
+    found = ImageOrigins().updated([new], asked, needed)
+    assert (new.id in found.pulled_by_swarm, new.id in found.added_manually) == (
+        origin == "swarm",
         origin == "by hand",
     )
-    assert Origins.parse(found.dump()) == found
+    assert ImageOrigins.parse(found.dump()) == found
 
 
-BROUGHT = Origins({each.id: each.tags for each in IMAGES})
-BY_HAND = Origins(by_hand=frozenset({ONE.id}))
+BROUGHT = ImageOrigins({each.id: each.tags for each in IMAGES})
+BY_HAND = ImageOrigins(added_manually=frozenset({ONE.id}))
 
 
 @pytest.mark.parametrize(
@@ -133,36 +133,44 @@ BY_HAND = Origins(by_hand=frozenset({ONE.id}))
         pytest.param(BY_HAND, [image("app:1", **TASK)], BY_HAND, id="a service takes it up"),
         pytest.param(BROUGHT, [image("app:1", tags=("app:my",))], BY_HAND, id="tagged by hand"),
         pytest.param(
-            BROUGHT, [image("app:1", tags=())], Origins({ONE.id: ONE.tags}), id="its tag moves on"
+            BROUGHT,
+            [image("app:1", tags=())],
+            ImageOrigins({ONE.id: ONE.tags}),
+            id="its tag moves on",
         ),
         pytest.param(
-            BROUGHT, [image("app:1", **NAMELESS)], Origins({ONE.id: ONE.tags}), id="half removed"
+            BROUGHT,
+            [image("app:1", **NAMELESS)],
+            ImageOrigins({ONE.id: ONE.tags}),
+            id="half removed",
         ),
-        pytest.param(BY_HAND, [], Origins(), id="what has gone is forgotten"),
+        pytest.param(BY_HAND, [], ImageOrigins(), id="what has gone is forgotten"),
     ],
 )
 def test_what_becomes_of_an_origin(
-    before: Origins, images: list[StoredImage], after: Origins
+    before: ImageOrigins, images: list[StoredImage], after: ImageOrigins
 ) -> None:
     assert before.updated(images) == after
 
 
 @pytest.mark.parametrize("text", [None, "", "[]", "{}", '{"brought": [1], "by_hand": []}'])
-def test_a_garbled_note_is_none(text: str | None) -> None:
-    assert Origins.parse(text) == Origins()
+def test_a_garbled_record_is_none(text: str | None) -> None:
+    assert ImageOrigins.parse(text) == ImageOrigins()
 
 
 def asked(age_s: int, needed: list[StoredImage] | None, about: Any = IMAGES) -> Entry:
-    answer = None if needed is None else image_ref_hashes.of_images(needed)
-    return Entry(Question(int(NOW) - age_s, image_ref_hashes.of_images(about), answer).dump(), 7)
+    answer = None if needed is None else image_ref_hashes.hash_images(needed)
+    return Entry(
+        InUseQuery(int(NOW) - age_s, image_ref_hashes.hash_images(about), answer).dump(), 7
+    )
 
 
-def state(free_gb: int, question: Entry = ABSENT, images: Any = IMAGES) -> image_gc.RoomState:
+def state(free_gb: int, query: Entry = ABSENT, images: Any = IMAGES) -> image_gc.ImageGcState:
     """A worker with a disk of 100 GB."""
     store = ImageStore(
         directory=Path("/data"), size_bytes=100 * GB, free_bytes=free_gb * GB, images=images
     )
-    return image_gc.RoomState(node="w", now=NOW, store=store, noted=BROUGHT, own_question=question)
+    return image_gc.ImageGcState(node="w", now=NOW, store=store, origins=BROUGHT, own_query=query)
 
 
 def removal(*tags: str) -> list[str]:
@@ -171,25 +179,25 @@ def removal(*tags: str) -> list[str]:
 
 ALL = "app:1, app:2, app:3"
 ASK = [f"do ask the servers whether a service needs {ALL}"]
-NOTE = "do note which images the Swarm has brought"
+RECORD = "do record which images the Swarm has pulled"
 SHORT = "done only 19% of the disk of /data is free"
 STUCK = [f"{SHORT}, and no image can go: each is in use, or not known to be the Swarm's"]
 UNANSWERED = [f"{SHORT}; no server has said yet whether a service needs {ALL}"]
 HELD = tuple(replace(each, is_held=True) for each in IMAGES)
-ROOMY = "done 20% of the disk of /data is free"
+ENOUGH = "done 20% of the disk of /data is free"
 CASES = {
     "no native Swarm": (None, ["done images are removed only in a native Swarm"]),
-    "with room, it tells what goes next": (
+    "with enough space, it says what goes next": (
         state(20),
-        [f"{ROOMY}; next to go below 20%, unless a service needs them: {ALL}"],
+        [f"{ENOUGH}; next to go below 20%, unless a service needs them: {ALL}"],
     ),
-    "with room, and nothing to go": (
+    "with enough space, and nothing to go": (
         state(20, images=HELD),
-        [f"{ROOMY}; no image would go below 20%"],
+        [f"{ENOUGH}; no image would go below 20%"],
     ),
-    "room again": (
+    "enough space again": (
         state(20, asked(1, [])),
-        ["do withdraw the question about this node's images"],
+        ["do withdraw the query about this node's images"],
     ),
     "short: it asks": (state(19), ASK),
     "an unreadable answer": (state(19, Entry('{"needed": []}', 7)), ASK),
@@ -206,29 +214,29 @@ CASES = {
     "containers have all": (state(19, images=HELD), STUCK),
     "all are needed": (state(19, asked(200, list(IMAGES))), STUCK),
     "all were, long ago": (state(19, asked(301, list(IMAGES))), ASK),
-    "a manager needs no question": (
-        replace(state(19), in_use=image_ref_hashes.of_images([ONE])),
+    "a manager needs no query": (
+        replace(state(19), in_use=image_ref_hashes.hash_images([ONE])),
         removal("app:2"),
     ),
-    "on a full disk, images go before a note is written": (
+    "on a full disk, images go before the origins are written": (
         state(0, asked(1, []), (ONE,)),
-        [*removal("app:1"), NOTE],
+        [*removal("app:1"), RECORD],
     ),
-    "and so does the question": (
+    "and so does the query": (
         state(0, images=(ONE,)),
-        ["do ask the servers whether a service needs app:1", NOTE],
+        ["do ask the servers whether a service needs app:1", RECORD],
     ),
 }
 
 
 @pytest.mark.parametrize(("observed", "lines"), CASES.values(), ids=CASES)
-def test_plan(observed: image_gc.RoomState | None, lines: list[str]) -> None:
+def test_plan(observed: image_gc.ImageGcState | None, lines: list[str]) -> None:
     assert plan_lines(image_gc.diff(make_spec("worker"), observed)) == lines
 
 
-def test_with_never_images_are_only_noted() -> None:
+def test_with_never_images_are_only_classified() -> None:
     spec = replace(make_spec("worker"), disk=Disk(keep_free="never"))
-    assert plan_lines(image_gc.diff(spec, state(0, images=(ONE,)))) == [NOTE]
+    assert plan_lines(image_gc.diff(spec, state(0, images=(ONE,)))) == [RECORD]
     assert plan_lines(image_gc.diff(spec, state(0))) == [
         "done 0% of the disk of /data is free; all images stay, for disk.keep_free is never"
     ]
@@ -254,9 +262,9 @@ def test_an_answer_is_not_polled_for_ever(age_s: int, is_pending: bool) -> None:
     ],
     ids=lambda text: text[:45],
 )
-def test_servers_pass_over_what_is_no_question(text: str) -> None:
+def test_servers_pass_over_what_is_no_query(text: str) -> None:
     keys = Keys("demo/")
-    assert in_use_query.unanswered(keys, {in_use_query.key_of(keys, "w"): Entry(text, 1)}) == {}
+    assert in_use_query.unanswered(keys, {in_use_query.query_key(keys, "w"): Entry(text, 1)}) == {}
 
 
 def round_of(machine: Machine, paused: str = "") -> StepResult:
@@ -276,10 +284,10 @@ def short_of_space(name: str) -> tuple[Machine, Machine]:
     return server, node
 
 
-def test_a_worker_removes_on_a_servers_word_and_leaves_no_key() -> None:
+def test_a_worker_removes_by_a_servers_answer_and_leaves_no_key() -> None:
     server, worker = short_of_space("worker21")
     server.spec = replace(server.spec, disk=Disk(keep_free="never"))
-    key = in_use_query.key_of(Keys(worker.spec.key_prefix), worker.name)
+    key = in_use_query.query_key(Keys(worker.spec.key_prefix), worker.name)
     assert round_of(worker).is_pending
     assert worker.engine_images.images == list(IMAGES)
     round_of(server)
@@ -317,6 +325,6 @@ def test_an_image_that_no_server_explains_in_time_stays_for_good() -> None:
     worker = ready_cluster().machines["worker21"]
     worker.engine_images.images = [ONE]
     round_of(worker)
-    worker.clock.wait(in_use_query.FRESH_S + 1)
+    worker.clock.wait(in_use_query.MAX_ANSWER_AGE_S + 1)
     round_of(worker)
-    assert Origins.parse(worker.files.read(image_origins.FILE)) == BY_HAND
+    assert ImageOrigins.parse(worker.files.read(image_origins.FILE)) == BY_HAND

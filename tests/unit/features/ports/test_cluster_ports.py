@@ -11,13 +11,13 @@ from nodeagent import paths
 from nodeagent.errors import HostError, SpecError
 from nodeagent.features.ports import cluster_ports
 from nodeagent.features.ports import step as ports
-from nodeagent.features.ports.knocking import PortKnocks
+from nodeagent.features.ports.knocking import PortKnocker
+from nodeagent.machine import records
 from nodeagent.machine.adapters.port_knock import payload
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.operations.provision import cloud_config
 from nodeagent.spec import secrets, spec
 from nodeagent.spec.spec import Agent, Ports, Restore, Role
-from nodeagent.steps.records import backup_records
 from nodeagent.steps.records.backup_records import FormerNode, Restored
 from nodeagent.steps.records.kv_keys import Keys
 from tests.lab.host import Waiting, wait_until
@@ -42,12 +42,12 @@ def stop_consul(machine: Machine) -> None:
 
 
 def knocked_at(machine: Machine) -> set[str]:
-    knocks = PortKnocks(machine.host)
-    knocks.follow(machine.spec)
+    knocks = PortKnocker(machine.host)
+    knocks.update_targets(machine.spec)
     try:
         return wait_until(lambda: set(machine.network.knocked_at) or Waiting("none"), 10, "a knock")
     finally:
-        knocks.follow(replace(machine.spec, ports=Ports()))
+        knocks.update_targets(replace(machine.spec, ports=Ports()))
 
 
 def test_an_upgrade_closes_nothing() -> None:
@@ -95,10 +95,8 @@ def test_a_restored_server_knocks_at_the_workers_that_it_looks_for(
 ) -> None:
     server = closing(ready_cluster().machines["server11"])
     server.spec = replace(server.spec, restore=Restore(sha256="a" * 64))
-    former = FormerNode(name="worker9", address="10.10.0.29", is_server=False, machine="id")
-    record = backup_records.dump(
-        Restored("a" * 64, 0, 0, "server11", "10.10.0.11", False, (former,))
-    )
+    former = FormerNode(name="worker9", address="10.10.0.29", is_server=False, consul_id="id")
+    record = records.dump(Restored("a" * 64, 0, 0, "server11", "10.10.0.11", False, (former,)))
     entries = {Keys(server.spec.key_prefix).restored: Entry(record, 1)}
     monkeypatch.setattr(server.consul, "get", lambda _key: entries)
     assert "10.10.0.29" in knocked_at(server)
@@ -122,14 +120,14 @@ def test_user_data_knocks_with_the_gossip_key_which_only_root_reads(role: Role) 
 
 
 @pytest.mark.parametrize(
-    ("keys", "words"),
+    ("keys", "message"),
     [
         ({"security": "off"}, "needs security"),
         ({"join": ["provider=aws tag_key=a"]}, "add a server's address or DNS name"),
         ({"ports": {"cluster": "close"}}, "did you mean closed"),
     ],
 )
-def test_each_mistake_has_its_sentence(keys: dict[str, object], words: str) -> None:
+def test_each_mistake_has_its_message(keys: dict[str, object], message: str) -> None:
     usual = {"cluster": "demo", "servers": 1, "address": "eth0", "ports": {"cluster": "closed"}}
-    with pytest.raises(SpecError, match=words):
+    with pytest.raises(SpecError, match=message):
         spec.parse(json.dumps(usual | keys), "cluster.yaml", spec.Cluster)

@@ -30,8 +30,8 @@ def test_without_nft_no_task_comes_to_the_node() -> None:
     assert (results["ports"].fix, results["swarm"].state) == ("apt-get install nftables", "held")
 
 
-@pytest.mark.parametrize("way", ["spec", "reset"])
-def test_the_nodes_are_known_while_consul_is_away_and_all_is_taken_back(way: str) -> None:
+@pytest.mark.parametrize("trigger", ["spec", "reset"])
+def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: str) -> None:
     worker = worker_with(Ports(public=("80",)))
     worker.files.write(ports.NFT, "", 0o755)
     before = set(worker.files.texts)
@@ -46,7 +46,7 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_taken_back(way: str
     assert not worker.consul_is_up
     assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
 
-    if way == "reset":
+    if trigger == "reset":
         assert undo_steps(worker.spec, worker.host, [ports.STEP], lambda _: None).is_ready
     else:
         step = replace(ports.STEP, requires=())
@@ -56,7 +56,7 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_taken_back(way: str
 
 
 def test_an_uplink_that_is_called_like_a_bridge_of_the_engines_is_not_trusted() -> None:
-    state = ports.PortsState({}, False, other_bridges=("br-lan",))
+    state = ports.PortsState({}, other_bridges=("br-lan",))
     assert 'iifname "br-*" iifname != { "br-lan" } accept' in ports.rules(Ports(public=()), state)
 
 
@@ -69,7 +69,7 @@ def test_ports_as_people_write_them() -> None:
     assert parsed({"public": 80}) == Ports(public=("80",))
     assert parsed({"public": []}) == Ports(public=())
     section = parsed({"public": [443, "53/udp", "8000-8100/tcp"], "networks": "2001:db8::/32"})
-    rules = ports.rules(section, ports.PortsState({}, False))
+    rules = ports.rules(section, ports.PortsState({}))
     assert [line.split()[2::4] for line in rules.splitlines() if "proto-dst" in line] == [
         *(["tcp", "443"], ["udp", "443"]),
         *(["udp", "53"], ["tcp", "8000-8100"]),
@@ -78,7 +78,7 @@ def test_ports_as_people_write_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("section", "words"),
+    ("section", "message"),
     [
         ({"public": ["http"]}, "'http' is no port"),
         ({"public": ["80:8080"]}, "is no port"),
@@ -89,6 +89,6 @@ def test_ports_as_people_write_them() -> None:
         ({"networks": ["10.0.0.0/8"]}, "needs ports.public"),
     ],
 )
-def test_each_mistake_has_its_sentence(section: object, words: str) -> None:
-    with pytest.raises(SpecError, match=words):
+def test_each_mistake_has_its_message(section: object, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
         parsed(section)

@@ -1,4 +1,4 @@
-"""What Consul is told of a container, by the rules of Registrator's manual."""
+"""Which services a container gets in Consul, by the rules of Registrator's manual."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_a_check_that_the_owner_asked_for_is_the_only_one(
     assert not service.is_probed
 
 
-def complaints(container: RunningContainer) -> str:
+def warnings(container: RunningContainer) -> str:
     return "\n".join(offer_of(container, "10.10.0.21").complaints)
 
 
@@ -147,17 +147,17 @@ def complaints(container: RunningContainer) -> str:
 def test_a_name_that_nobody_can_ask_for_is_left_out_and_said(name: str) -> None:
     named = with_settings(NGINX, SERVICE_443_NAME=name, SERVICE_80_NAME="web")
     assert names_and_ports(named) == {"web": 8000}
-    [complaint] = complaints(named).splitlines()
-    assert complaint.startswith("port 443 of nginx.0 is not in Consul: its name has to be")
-    assert "SERVICE_443_NAME" in complaint
-    assert complaint.isprintable()
+    [warning] = warnings(named).splitlines()
+    assert warning.startswith("port 443 of nginx.0 is not in Consul: its name has to be")
+    assert "SERVICE_443_NAME" in warning
+    assert warning.isprintable()
 
 
 def test_a_name_is_as_long_as_dns_takes_it_with_its_port() -> None:
     assert names_and_ports(replace(REDIS, service="x" * 63)) == {"x" * 63: 10000}
     long_name = replace(NGINX, service="x" * 60)
     assert names_and_ports(long_name) == {f"{'x' * 60}-80": 8000}
-    assert complaints(long_name).startswith("port 443 of nginx.0 is not in Consul")
+    assert warnings(long_name).startswith("port 443 of nginx.0 is not in Consul")
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ def test_a_check_that_is_none_is_left_out_and_said(settings: dict[str, str], wro
     [service] = found(asking)
     [port] = service.registration(7, is_open=True)["Checks"]
     assert port["TCP"] == "10.10.0.21:10000"
-    assert f"without the check that it asks for: SERVICE_{wrong} has to be" in complaints(asking)
+    assert f"without the check that it asks for: SERVICE_{wrong} has to be" in warnings(asking)
 
 
 @pytest.mark.parametrize("path", ["/", "/@192.0.2.1/", "//192.0.2.1/", "/a?b=http://c#d", "/%41"])
@@ -209,7 +209,7 @@ def test_no_more_tags_and_metadata_than_consul_and_its_readers_take() -> None:
     [service] = found(tagged)
     assert service.definition["Meta"]["team"] == "ü" * 256
     assert service.definition["Tags"] == ["blue", "two words"]
-    assert "without some of its tags" in complaints(tagged)
+    assert "without some of its tags" in warnings(tagged)
     [many] = found(with_settings(REDIS, SERVICE_TAGS=",".join(map(str, range(99)))))
     assert many.definition["Tags"] == list(map(str, range(60)))
 
@@ -228,7 +228,7 @@ def test_the_healthcheck_of_a_container_counts() -> None:
     assert len(digests) == 3, "a change of it is a reason to register it again"
 
 
-def test_a_port_of_udp_is_told_apart_and_not_probed() -> None:
+def test_a_port_of_udp_is_distinguished_and_not_probed() -> None:
     ports = (Published(53, "tcp", "", 53), Published(53, "udp", "192.0.2.1", 5353))
     tcp, udp = found(replace(REDIS, ports=ports))
     assert tcp.id != udp.id

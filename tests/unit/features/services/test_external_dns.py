@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.services.external_dns import ExternalDns
 from tests.unit.clusters.native import ready_cluster
@@ -25,7 +26,7 @@ class FakeRelay:
         self.listens.append((address, networks, domain))
 
 
-def test_only_a_node_that_was_told_to_answers() -> None:
+def test_only_a_node_with_dns_clients_answers() -> None:
     files = ready_cluster().machines["worker21"].files
     relay = FakeRelay()
     made: list[FakeRelay] = []
@@ -34,11 +35,11 @@ def test_only_a_node_that_was_told_to_answers() -> None:
         made.append(relay)
         return relay
 
-    edge = ExternalDns(files, make_relay)
-    edge.follow(make_spec("worker"))
+    external_dns = ExternalDns(files, make_relay)
+    external_dns.after_round(make_spec("worker"), Cycle(()))
     assert made == [], "it takes no memory where nobody asks"
-    edge.follow(CLIENTS)
-    edge.follow(make_spec("worker"))
+    external_dns.after_round(CLIENTS, Cycle(()))
+    external_dns.after_round(make_spec("worker"), Cycle(()))
     assert made == [relay]
     assert relay.listens == [
         ("10.10.0.21", ("192.0.2.0/24",), "consul"),
@@ -46,12 +47,12 @@ def test_only_a_node_that_was_told_to_answers() -> None:
     ]
 
 
-def test_a_port_that_is_taken_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_port_that_is_taken_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     relay = FakeRelay()
     relay.errors = ["Address already in use", "Address already in use"]
-    edge = ExternalDns(ready_cluster().machines["worker21"].files, lambda: relay)
+    external_dns = ExternalDns(ready_cluster().machines["worker21"].files, lambda: relay)
     for _ in range(3):
-        edge.follow(CLIENTS)
+        external_dns.after_round(CLIENTS, Cycle(()))
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert "Address already in use" in caplog.text
     assert len(relay.listens) == 1

@@ -9,9 +9,10 @@ from functools import partial
 import pytest
 
 from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.services import drained_nodes, unschedulable_tasks
-from nodeagent.features.services.ingress_services import Publisher, dump, parse
+from nodeagent.features.services.ingress_services import IngressPublisher, dump, parse
 from nodeagent.features.services.registrar import GRACE_S
 from nodeagent.machine.model import EVERYWHERE_ID_PREFIX, JsonObject, Op
 from nodeagent.machine.published_containers import Published, RunningContainer, read_service
@@ -61,9 +62,9 @@ def world() -> World:
     return world
 
 
-def publisher(machine: Machine) -> Publisher:
-    made = Publisher(machine.host, FakeContainers())
-    made.follow(machine.spec)
+def publisher(machine: Machine) -> IngressPublisher:
+    made = IngressPublisher(machine.host, FakeContainers())
+    made.after_round(machine.spec, Cycle(()))
     return made
 
 
@@ -72,7 +73,7 @@ def published(world: World) -> str:
     return entry.value if entry else ""
 
 
-def places(machine: Machine) -> dict[str, str]:
+def endpoints(machine: Machine) -> dict[str, str]:
     return {
         id_: f"{definition['Address']}:{definition['Port']}"
         for id_, definition in machine.consul.containers.items()
@@ -102,19 +103,19 @@ def test_the_record_is_read_as_it_was_written_and_has_no_secrets() -> None:
 
 
 def test_each_node_that_answers_is_there_once(world: World) -> None:
-    publisher(world.machines["server12"]).settle()
+    publisher(world.machines["server12"]).publish_services()
     for name in ("server11", "worker21", "worker22"):
         machine = world.machines[name]
         if name != "worker22":  # to which the Swarm does not pass it on
             machine.network.open_places.add(f"{machine.address}:8080")
         registrar = make(machine)
-        registrar.take(())
+        registrar.set_containers(())
         for _ in range(2):
-            registrar.settle()
+            registrar.reconcile()
             machine.clock.t += GRACE_S
-    assert places(world.machines["server11"]) == {ID: "10.10.0.11:8080"}
-    assert places(world.machines["worker21"]) == {ID: "10.10.0.21:8080"}
-    assert places(world.machines["worker22"]) == {}
+    assert endpoints(world.machines["server11"]) == {ID: "10.10.0.11:8080"}
+    assert endpoints(world.machines["worker21"]) == {ID: "10.10.0.21:8080"}
+    assert endpoints(world.machines["worker22"]) == {}
     [definition] = world.machines["worker21"].consul.containers.values()
     assert (definition["Name"], definition["Tags"]) == ("shop-web", ["blue"])
     assert definition["Meta"]["team"] == "shop"
@@ -124,42 +125,42 @@ def test_a_service_that_is_gone_goes(world: World) -> None:
     worker = world.machines["worker21"]
     worker.network.open_places.add(f"{worker.address}:8080")
     manager = publisher(world.machines["server11"])
-    manager.settle()
+    manager.publish_services()
     registrar = make(worker)
-    registrar.take(())
-    registrar.settle()
-    assert places(worker)
+    registrar.set_containers(())
+    registrar.reconcile()
+    assert endpoints(worker)
     for swarm in world.swarms.values():
         swarm.published = ()
-    manager.settle()
-    registrar.look_again()
-    registrar.settle()
-    assert places(worker) == {}
+    manager.publish_services()
+    registrar.request_resync()
+    registrar.reconcile()
+    assert endpoints(worker) == {}
 
 
 def test_nothing_is_written_without_need(world: World) -> None:
     for name in ("server11", "server12"):
-        publisher(world.machines[name]).settle()
+        publisher(world.machines[name]).publish_services()
     index = world.kv[Keys("nodeagent/demo/").published].index
-    publisher(world.machines["server13"]).settle()
+    publisher(world.machines["server13"]).publish_services()
     assert world.kv[Keys("nodeagent/demo/").published].index == index
     assert json.loads(published(world))[0]["name"] == "shop_web"
 
 
 def test_a_cluster_without_any_gets_no_record() -> None:
     world = ready_cluster()
-    publisher(world.machines["server11"]).settle()
+    publisher(world.machines["server11"]).publish_services()
     assert published(world) == ""
 
 
 def test_workers_and_nodes_with_services_off_write_nothing(world: World) -> None:
     worker = world.machines["worker21"]
-    publisher(worker).settle()
+    publisher(worker).publish_services()
     server = world.machines["server11"]
-    off = Publisher(server.host, FakeContainers())
-    off.settle()
-    off.follow(replace(server.spec, services="off"))
-    off.settle()
+    off = IngressPublisher(server.host, FakeContainers())
+    off.publish_services()
+    off.after_round(replace(server.spec, services="off"), Cycle(()))
+    off.publish_services()
     assert published(world) == ""
 
 
@@ -173,11 +174,11 @@ def test_an_older_view_of_the_swarm_does_not_win(world: World) -> None:
         seen = ask()
         for swarm in world.swarms.values():
             swarm.published = (replace(web(), name="newer"),)
-        fast.settle()
+        fast.publish_services()
         return seen
 
     slow.engine.swarm_published = ask_slowly  # type: ignore[method-assign]
-    publisher(slow).settle()
+    publisher(slow).publish_services()
     assert json.loads(published(world))[0]["name"] == "newer"
 
 
@@ -192,29 +193,32 @@ def drain(world: World, availability: str = "drain") -> tuple[Machine, str]:
     return server, worker.name
 
 
-def noted(server: Machine) -> drained_nodes.Record:
-    drained_nodes.settle(server.host, KEYS)
+def recorded_drains(server: Machine) -> drained_nodes.DrainedNodes:
+    drained_nodes.publish(server.host, KEYS)
     entry = server.host.consul.get(KEYS.set_aside).get(KEYS.set_aside)
     return drained_nodes.parse(entry.value if entry else "")
 
 
-def test_who_is_drained_is_noted_with_the_time_at_which_it_was_first_seen(world: World) -> None:
+def test_who_is_drained_is_recorded_with_the_time_at_which_it_was_first_seen(world: World) -> None:
     server, name = drain(world)
     record = {name: ("drain", server.host.clock.now())}
-    assert noted(server) == record
+    assert recorded_drains(server) == record
     server.host.clock.wait(5)
-    assert noted(server) == record
+    assert recorded_drains(server) == record
     drain(world, "active")
-    assert noted(server) == {}
+    assert recorded_drains(server) == {}
 
 
 @pytest.mark.parametrize("reason", ["updated", "leaves"])
 def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None:
     server, name = drain(world)
-    turn = Turn(node=name, phase="drain", availability="active").dump()
-    notes = {"updated": Op("set", KEYS.update_turn, turn), "leaves": Op("set", KEYS.leaving(name))}
-    server.host.consul.transact(notes[reason])
-    assert noted(server) == {}
+    update_slot = Turn(node=name, phase="drain", availability="active").dump()
+    operations = {
+        "updated": Op("set", KEYS.update_turn, update_slot),
+        "leaves": Op("set", KEYS.leaving(name)),
+    }
+    server.host.consul.transact(operations[reason])
+    assert recorded_drains(server) == {}
 
 
 @pytest.mark.parametrize(
@@ -228,7 +232,7 @@ def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None
     ],
     ids=["finds-no-node", "given-up", "on-its-way", "done", "drained"],
 )
-def test_a_service_that_a_node_has_lost_is_noted_until_it_runs(
+def test_a_service_that_a_node_has_lost_is_recorded_until_it_runs(
     world: World, availability: str, state: str, next_state: str, error: str
 ) -> None:
     server, name = drain(world, availability)
@@ -240,17 +244,17 @@ def test_a_service_that_a_node_has_lost_is_noted_until_it_runs(
     if next_state:
         orchestrator.tasks.append(Task("db", 1, "", next_state, True, "no suitable node", "1"))
 
-    def rows() -> list[unschedulable_tasks.Row]:
-        publisher(server).look()
+    def lost_services() -> list[unschedulable_tasks.Row]:
+        publisher(server).publish_all()
         entry = server.host.consul.get(KEYS.stranded).get(KEYS.stranded)
-        return unschedulable_tasks.parse(entry.value if entry else "").rows
+        return unschedulable_tasks.parse(entry.value if entry else "").services
 
     expected = [(name, "db", error, "", server.host.clock.now())] if error else []
-    assert rows() == expected
+    assert lost_services() == expected
     server.host.clock.wait(5)
-    assert rows() == expected
+    assert lost_services() == expected
     orchestrator.tasks[:] = [running]
-    assert rows() == []
+    assert lost_services() == []
 
 
 def test_an_engine_that_is_stopped_is_not_asked(
@@ -267,8 +271,10 @@ def test_an_engine_that_is_stopped_is_not_asked(
     for call in ("swarm_published", "swarm_nodes"):
         monkeypatch.setattr(server.host.engine, call, partial(ask, call))
     made = publisher(server)
-    assert [made.look(), made.look()] == [True, False], "the nodes are not asked again at once"
+    assert [made.publish_all(), made.publish_all()] == [True, False], (
+        "the nodes are not asked again at once"
+    )
     assert asked == ["swarm_published", "swarm_nodes", "swarm_published"]
     server.host.systemd.stop(paths.ENGINE_UNIT)
-    made.look()
+    made.publish_all()
     assert len(asked) == 3

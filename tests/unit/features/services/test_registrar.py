@@ -10,8 +10,9 @@ from dataclasses import replace
 import pytest
 
 from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
-from nodeagent.features.services.registrar import GRACE_S, LOOK_S, Registrar
+from nodeagent.features.services.registrar import GRACE_S, RESYNC_S, Registrar
 from nodeagent.machine import background_thread
 from nodeagent.machine.model import CONTAINER_ID_PREFIX, JsonObject
 from nodeagent.machine.published_containers import Published, RunningContainer, Tell
@@ -23,17 +24,17 @@ WEB = RunningContainer(
     id="4f5a", name="web", image="nginx", pid=1, ports=(Published(80, "tcp", "", 8080),)
 )
 ID = f"{CONTAINER_ID_PREFIX}web:80"
-PLACE = "10.10.0.21:8080"
+ENDPOINT = "10.10.0.21:8080"
 
 
 class FakeContainers:
-    """Fulfils `Containers`: tells of one list."""
+    """Fulfils `Containers`: reports one list."""
 
     def __init__(self, *running: RunningContainer) -> None:
         self.running = running
 
-    def watch(self, tell: Tell, stop: threading.Event) -> None:
-        tell(self.running)
+    def watch(self, report: Tell, stop: threading.Event) -> None:
+        report(self.running)
         stop.wait()
 
     def watch_swarm(self, wake: Callable[[], None], stop: threading.Event) -> None:
@@ -45,13 +46,13 @@ class FakeContainers:
 def worker() -> Machine:
     """One with its own token, on which a container answers at its port."""
     worker = ready_cluster().machines["worker21"]
-    worker.network.open_places.add(PLACE)
+    worker.network.open_places.add(ENDPOINT)
     return worker
 
 
 def make(machine: Machine, *running: RunningContainer) -> Registrar:
     registrar = Registrar(machine.host, FakeContainers(*running))
-    registrar.follow(machine.spec)
+    registrar.after_round(machine.spec, Cycle(()))
     return registrar
 
 
@@ -65,39 +66,39 @@ def statuses(machine: Machine) -> dict[str, list[str]]:
 
 def test_a_container_is_there_from_its_start_to_its_end(worker: Machine) -> None:
     registrar = make(worker)
-    registrar.take((WEB,))
-    assert registrar.settle() == LOOK_S
+    registrar.set_containers((WEB,))
+    assert registrar.reconcile() == RESYNC_S
     assert statuses(worker) == {ID: ["passing"]}
-    registrar.take(())
-    registrar.settle()
+    registrar.set_containers(())
+    registrar.reconcile()
     assert statuses(worker) == {}
 
 
-def test_nothing_is_taken_out_before_anybody_has_looked(worker: Machine) -> None:
+def test_nothing_is_taken_out_before_the_containers_are_known(worker: Machine) -> None:
     """As after a restart of the agent, while all the containers run on."""
     before = make(worker)
-    before.take((WEB,))
-    before.settle()
+    before.set_containers((WEB,))
+    before.reconcile()
     after = make(worker)
-    after.settle()
+    after.reconcile()
     assert ID in statuses(worker)
-    after.take(())
-    after.settle()
+    after.set_containers(())
+    after.reconcile()
     assert statuses(worker) == {}
 
 
 def test_a_port_is_waited_for(worker: Machine) -> None:
     worker.network.open_places.clear()
     registrar = make(worker)
-    registrar.take((WEB,))
+    registrar.set_containers((WEB,))
     began = worker.clock.t
     while (closed_s := worker.clock.t - began) < 30:
-        pause_s = registrar.settle()
+        pause_s = registrar.reconcile()
         assert statuses(worker) == ({} if closed_s < GRACE_S else {ID: ["critical"]})
         assert pause_s <= max(closed_s / 19, 0.02), "it is noticed soon"
         worker.clock.t += pause_s
-    worker.network.open_places.add(PLACE)
-    assert registrar.settle() == LOOK_S
+    worker.network.open_places.add(ENDPOINT)
+    assert registrar.reconcile() == RESYNC_S
     assert statuses(worker) == {ID: ["passing"]}
 
 
@@ -108,47 +109,47 @@ def test_one_that_is_not_healthy_gets_no_clients(worker: Machine) -> None:
         ("healthy", "passing"),
         ("unhealthy", "critical"),
     ):
-        registrar.take((replace(WEB, health=health),))
-        assert registrar.settle() == LOOK_S
+        registrar.set_containers((replace(WEB, health=health),))
+        assert registrar.reconcile() == RESYNC_S
         assert statuses(worker)[ID][0] == expected
 
 
 def test_after_its_restart_consul_calls_them_passing_again(worker: Machine) -> None:
-    """It begins with critical, and takes up to half a minute until it looks itself."""
+    """It begins with critical, and takes up to half a minute until its own check runs."""
     registrar = make(worker)
     healthy = replace(WEB, name="api", health="healthy")
-    registrar.take((WEB, healthy))
-    registrar.settle()
+    registrar.set_containers((WEB, healthy))
+    registrar.reconcile()
     before = statuses(worker)
     for definition in worker.consul.containers.values():
         for check in definition["Checks"]:
             check["Status"] = "critical"
-    registrar.settle()
-    assert statuses(worker) != before, "nobody has told, and nothing is asked"
-    registrar.look_again()
-    registrar.settle()
+    registrar.reconcile()
+    assert statuses(worker) != before, "without a resync Consul is not read"
+    registrar.request_resync()
+    registrar.reconcile()
     assert statuses(worker) == before
 
 
 def test_what_is_lost_comes_back_and_what_is_too_much_goes(worker: Machine) -> None:
     registrar = make(worker)
-    registrar.take((WEB,))
-    registrar.settle()
+    registrar.set_containers((WEB,))
+    registrar.reconcile()
     other = worker.consul.containers.pop(ID)
     worker.consul.containers["nodeagent:container:gone:80"] = other
-    worker.clock.t += LOOK_S
-    registrar.settle()
+    worker.clock.t += RESYNC_S
+    registrar.reconcile()
     assert statuses(worker) == {ID: ["passing"]}
 
 
 def test_with_another_token_it_registers_anew(worker: Machine) -> None:
-    """Consul would go on with the old one, and tell nobody what it finds once that is deleted."""
+    """Consul would keep the old one, and could report no check results once that is deleted."""
     registrar = make(worker)
-    registrar.take((WEB,))
-    registrar.settle()
+    registrar.set_containers((WEB,))
+    registrar.reconcile()
     before = worker.consul.containers[ID]
-    registrar.look_again()
-    registrar.settle()
+    registrar.request_resync()
+    registrar.reconcile()
     assert worker.consul.containers[ID] is before
     shown = json.loads(worker.files.texts[paths.CONSUL_TOKENS])
     token = next(token for token in worker.world.tokens.values() if token.secret)
@@ -156,8 +157,8 @@ def test_with_another_token_it_registers_anew(worker: Machine) -> None:
     shown["token"] = token.secret.reveal()
     worker.files.write(paths.CONSUL_TOKENS, json.dumps(shown), 0o600)
     worker.world.tokens[token.accessor] = replace(token, policies=(acl.MANAGEMENT,))
-    registrar.look_again()
-    registrar.settle()
+    registrar.request_resync()
+    registrar.reconcile()
     assert worker.consul.containers[ID] is not before
 
 
@@ -167,25 +168,25 @@ def test_a_refusal_holds_up_no_other(worker: Machine, caplog: pytest.LogCaptureF
     refused = replace(policy, rules=(*policy.rules, ("service", "secret", "read")))
     worker.world.policies[policy.name] = refused
     registrar = make(worker)
-    registrar.take((replace(WEB, image="secret", name="secret"), WEB))
+    registrar.set_containers((replace(WEB, image="secret", name="secret"), WEB))
     for _ in range(2):
         with pytest.raises(HostError, match="403 Permission denied"):
-            registrar.settle()
+            registrar.reconcile()
     assert statuses(worker) == {ID: ["passing"]}
     assert [record.levelname for record in caplog.records] == ["WARNING"], "once"
-    registrar.take((WEB,))
-    registrar.settle()
+    registrar.set_containers((WEB,))
+    registrar.reconcile()
 
 
 def test_a_setting_that_is_not_followed_is_said_once(
     worker: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
     """On the node of the container, whose other services are there."""
-    misnamed = replace(WEB, name="shop", variables=(("SERVICE_NAME", "shop//web"),))
+    invalid = replace(WEB, name="shop", variables=(("SERVICE_NAME", "shop//web"),))
     registrar = make(worker)
-    for running in ((WEB, misnamed), (WEB, misnamed), (WEB,), (WEB, misnamed)):
-        registrar.take(running)
-        registrar.settle()
+    for running in ((WEB, invalid), (WEB, invalid), (WEB,), (WEB, invalid)):
+        registrar.set_containers(running)
+        registrar.reconcile()
         assert statuses(worker) == {ID: ["passing"]}
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(said) == 2, "and once more for one that was started anew"
@@ -194,36 +195,36 @@ def test_a_setting_that_is_not_followed_is_said_once(
 
 def test_off_takes_all_of_them_out(worker: Machine) -> None:
     registrar = make(worker)
-    registrar.take((WEB,))
-    registrar.settle()
+    registrar.set_containers((WEB,))
+    registrar.reconcile()
     assert statuses(worker) == {ID: ["passing"]}
-    registrar.follow(replace(worker.spec, services="off"))
-    registrar.settle()
+    registrar.after_round(replace(worker.spec, services="off"), Cycle(()))
+    registrar.reconcile()
     assert statuses(worker) == {}
-    registrar.follow(worker.spec)
-    registrar.settle()
+    registrar.after_round(worker.spec, Cycle(()))
+    registrar.reconcile()
     assert statuses(worker) == {ID: ["passing"]}
 
 
 @pytest.mark.parametrize("record", [None, "", "{}", "damaged"])
 def test_without_a_record_of_the_node_nothing_changes(worker: Machine, record: str | None) -> None:
     registrar = make(worker)
-    registrar.take((WEB,))
-    registrar.settle()
+    registrar.set_containers((WEB,))
+    registrar.reconcile()
     worker.files.remove(paths.IDENTITY)
     if record is not None:
         worker.files.write(paths.IDENTITY, record, 0o600)
-    registrar.look_again()
-    registrar.take(())
+    registrar.request_resync()
+    registrar.set_containers(())
     with pytest.raises(HostError, match="has no address yet"):
-        registrar.settle()
+        registrar.reconcile()
     assert statuses(worker) == {ID: ["passing"]}
 
 
 def test_the_step_services_leaves_them_alone(worker: Machine) -> None:
     registrar = make(worker)
-    registrar.take((WEB,))
-    registrar.settle()
+    registrar.set_containers((WEB,))
+    registrar.reconcile()
     assert cycle(worker).made_changes == 0
     assert ID in statuses(worker)
 
@@ -236,12 +237,12 @@ def test_a_token_of_an_older_server_gets_the_right(worker: Machine) -> None:
     tokens[accessor] = replace(tokens[accessor], policies=tokens[accessor].policies[:1])
     assert name not in tokens[accessor].policies
     registrar = make(worker)
-    registrar.take((WEB,))
+    registrar.set_containers((WEB,))
     with pytest.raises(HostError, match="403 Permission denied"):
-        registrar.settle()
+        registrar.reconcile()
     converge(worker.world)
     assert name in tokens[accessor].policies
-    registrar.settle()
+    registrar.reconcile()
     assert ID in statuses(worker)
 
 
@@ -258,11 +259,11 @@ def test_it_goes_on_by_itself(
 
     def register_and_stop(definition: JsonObject) -> None:
         if failures:
-            registrar.look_again()
+            registrar.request_resync()
             raise failures.pop()
         register(definition)
         stop.set()
-        registrar.look_again()
+        registrar.request_resync()
 
     worker.consul.register_container = register_and_stop  # type: ignore[method-assign]
     registrar.run(stop)
