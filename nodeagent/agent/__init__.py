@@ -1,1 +1,1 @@
-"""The agent under systemd: its loop, what runs before the daemons, and what it tells of itself."""
+"""The agent under systemd: its loop, what runs before the daemons start, and its reports."""

@@ -1,6 +1,7 @@
 """Starts the job that records this node's baseline (diagnose/baseline/), about once an hour.
 
-It is a job of its own because the agent's sandbox sees no firewall, and its memory is to stay small.
+It is a separate job because the agent's sandbox cannot read the firewall, and the agent's memory is
+to stay small.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from nodeagent.converge.cycle import Cycle
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 
-READY_S = 120.0  # for which the node has been ready before a snapshot is taken
+READY_S = 120.0  # how long the node has to be ready before a snapshot is taken
 MIN_INTERVAL_S = 300.0
-MAX_INTERVAL_S = 3600.0  # a snapshot takes a fifth of a second of a processor
-#: Where the agent can see a change for itself. Containers that come and go change the mounts.
+MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of processor time
+#: Files in which the agent can see a change itself. Containers that start or stop change the
+#: mounts.
 WATCHED_FILES = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
 RECORD_BASELINE = StartTransientUnit(
     paths.BASELINE_UNIT,

@@ -17,7 +17,7 @@ from nodeagent.steps.engine import step as engine
 
 log = logging.getLogger(__name__)
 
-REPORT_S = 15.0  # after which the same is reported again; half of the loop's longest sleep
+REPEAT_S = 15.0  # after which an unchanged report is sent again; half the loop's longest sleep
 
 
 @dataclass
@@ -28,12 +28,12 @@ class _LastReport:
     sent_at: float = 0.0  # by the monotonic clock
 
     def is_due(self, content: object, now: float) -> bool:
-        return content != self.content or now - self.sent_at > REPORT_S
+        return content != self.content or now - self.sent_at > REPEAT_S
 
 
 @dataclass
 class HealthReports:
-    """Reports when there is something new, and else every REPORT_S. Failures are only logged."""
+    """Reports when something has changed, and else every REPEAT_S. Failures are only logged."""
 
     host: Host
     _to_consul: _LastReport = field(default_factory=_LastReport)
@@ -43,9 +43,10 @@ class HealthReports:
     def update_consul(self, cycle: Cycle) -> None:
         """Update the TTL checks of this node and of its Engine.
 
-        Others read there how the node stands, and take a check that expires for a silent agent.
+        Other nodes read the node's state there, and take an expired check to mean that the agent is
+        down.
         """
-        healths = (_node_health(cycle), self._health_of_engine(cycle))
+        healths = (_node_health(cycle), self._current_engine_health(cycle))
         report = (healths, cycle.stable_message)
         now = self.host.clock.monotonic()
         if not self._to_consul.is_due(report, now):
@@ -64,9 +65,9 @@ class HealthReports:
         self._to_consul = _LastReport(report, now)
         self._engine_health = healths[1]
 
-    def _health_of_engine(self, cycle: Cycle) -> Health:
+    def _current_engine_health(self, cycle: Cycle) -> Health:
         state = cycle.state_of(engine.STEP)
-        if state == "held":  # nobody has looked
+        if state == "held":  # the step has not run
             return self._engine_health
         return "passing" if state in ("done", "due") else "critical"
 

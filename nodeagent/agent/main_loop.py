@@ -1,12 +1,12 @@
-"""The agent's loop: run a cycle, report how the node stands, and sleep until something may be new.
+"""The agent's loop: run a cycle, report the node's state, and sleep until the next round.
 
 `Loop.run` is the whole of it. Each round reads the spec again, runs one cycle over all steps
-(`converge/cycle.py`), and tells systemd, the status file, Prometheus and Consul what came of it.
-How long it then sleeps depends on how the node stands; a thread of `watchers.py` ends the
-sleep when something has happened. The verbs `apply` and `leave` run the same loop, until the node is ready.
+(`converge/cycle.py`), and reports the result to systemd, the status file, Prometheus and Consul.
+How long it then sleeps depends on the node's state; a thread of `watchers.py` ends the sleep when
+there is an event. The verbs `apply` and `leave` run the same loop, until the node is ready.
 
 systemd's watchdog (`WatchdogSec=60`) is fed only from this loop and what it calls, where every call
-to the outside has a time-out. So a loop that hangs is killed and started again.
+to an outside system has a timeout. So a loop that hangs is killed and restarted.
 """
 
 from __future__ import annotations
@@ -35,18 +35,19 @@ from nodeagent.steps.node.identity import former_name, recorded_role
 
 log = logging.getLogger(__name__)
 
-SETTLED_S = 30.0  # between rounds when everything is right; events come sooner
-STUCK_S = 120.0  # after so long with the same message, and then as often, diagnose is asked
-FEED_S = 10.0  # between feedings of the watchdog, which allows 60 s
-RESUMED_S = 1.0  # until a paused node notices that it is to go on
+SETTLED_S = 30.0  # between rounds when nothing is pending, unless there is an event
+STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
+WATCHDOG_INTERVAL_S = 10.0  # the watchdog allows 60 s
+RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resumed
 
-# The pause between rounds while the node waits for something: a twentieth of the time that this has
-# lasted. So what comes is noticed 5 % late, and a wait of hours costs little.
-SHARE = 0.05
-SHORTEST_S = 0.05
+# While the node waits for something, the interval between rounds is a twentieth of the time that it
+# has waited. So the end of the wait is noticed at most 5 % late, and a wait of hours costs little.
+BACKOFF_FACTOR = 0.05
+MIN_RETRY_S = 0.05
 LONGEST_S = 5.0
-# But no less than three times what a round takes: what is waited for may need the same processor.
-ROUNDS = 3
+# The interval is at least three times as long as a round, because what the node waits for may need
+# the same processor.
+IDLE_FACTOR = 3
 
 
 #: Is called after each round, with the last valid spec. A HostError is logged, and stops nothing.
@@ -54,11 +55,11 @@ AfterRound = Callable[[NodeSpec, Cycle], None]
 
 
 @dataclass(frozen=True)
-class _KnownCycle:
-    """The last cycle. Until `expires`, its steps that were done are taken as they were.
+class _CachedCycle:
+    """The last cycle. Until `expires`, the results of its finished steps are reused.
 
-    A node that waits runs short rounds like that, and notices soon what has come. After LONGEST_S
-    it looks at everything again.
+    That keeps the rounds of a waiting node short, so it soon notices when the wait is over. After
+    MAX_RETRY_S all steps run again.
     """
 
     expires: float = 0.0  # by the monotonic clock
@@ -71,8 +72,8 @@ class _KnownCycle:
             return {}
         if self.cycle.made_changes or not self.cycle.is_pending:
             return {}
-        settled_results = filter(_is_settled, self.cycle.results)
-        return {result.name: result for result in settled_results}
+        cacheable_results = filter(_is_cacheable, self.cycle.results)
+        return {result.name: result for result in cacheable_results}
 
 
 @dataclass
@@ -84,10 +85,8 @@ class Loop:
     status: StatusFile
     spec_path: Path
     apply: Apply | None = None  # makes each change; None: `apply_change`
-    role_step: AnyStep | None = (
-        None  # comes before the others when the node gets another role or name
-    )
-    jitter: Callable[[float, float], float] = random.uniform  # keeps nodes from acting in step
+    role_step: AnyStep | None = None  # runs first when the node gets another role or hostname
+    jitter: Callable[[float, float], float] = random.uniform  # so that nodes do not act in lockstep
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None
     after_round: Sequence[AfterRound] = ()
@@ -95,7 +94,7 @@ class Loop:
     _diagnosed_at: float = field(default=float("-inf"), init=False)  # by the monotonic clock
     _reports: HealthReports = field(init=False)
     _spec: NodeSpec | None = field(default=None, init=False)  # of the last round that could read it
-    _known: _KnownCycle = field(default=_KnownCycle(), init=False)
+    _cached: _CachedCycle = field(default=_CachedCycle(), init=False)
     _round_s: float = field(default=0.0, init=False)  # what the next round is likely to take
     _rate_limit: RateLimit = field(default_factory=RateLimit, init=False)
 
@@ -109,7 +108,7 @@ class Loop:
         the node and changes nothing.
         """
         spec = spec_module.load(self.spec_path, Spec)
-        self._announce(spec)
+        self._announce_start(spec)
         clock = self.host.clock
         deadline = float("inf")
         if deadline_s is not None:
@@ -119,11 +118,11 @@ class Loop:
         was_woken = False
         while True:
             if self.timeline:
-                self.timeline.begin()
+                self.timeline.begin_round()
             round_began = clock.monotonic()
-            cycle = self._cycle()
+            cycle = self._run_round()
             self.changes_made += cycle.made_changes
-            if cycle.made_changes and cycle.is_ready:  # what is pending has just got further
+            if cycle.made_changes and cycle.is_ready:  # the pending work has made progress
                 unchanged_since = clock.monotonic()
             if cycle.stable_message != last_message:
                 last_message = cycle.stable_message
@@ -133,17 +132,17 @@ class Loop:
             self._report(cycle, unchanged_s)
             now = clock.monotonic()
             if was_woken:
-                self._rate_limit.count(round_began, now)
+                self._rate_limit.record_round(round_began, now)
             if until(cycle) or now >= deadline:
                 return cycle
-            pause_s = self._pause_s(cycle, now - unchanged_since)
-            pause_s = min(pause_s, deadline - now)
-            was_woken = self._sleep(pause_s, cycle)
+            interval_s = self._interval_s(cycle, now - unchanged_since)
+            interval_s = min(interval_s, deadline - now)
+            was_woken = self._sleep(interval_s, cycle)
             if was_woken:  # it may concern any step, also one that was done a moment ago
-                self._known = _KnownCycle()
+                self._cached = _CachedCycle()
 
-    def _announce(self, spec: Spec) -> None:
-        """Replace the last agent's status, and tell systemd that the loop runs."""
+    def _announce_start(self, spec: Spec) -> None:
+        """Replace the last agent's status, and notify systemd that the loop runs."""
         self.status.about = {
             "cluster": spec.cluster,
             "role": spec.role,
@@ -153,14 +152,17 @@ class Loop:
         self.host.systemd.notify(READY="1")
 
     def _report(self, cycle: Cycle, unchanged_s: float) -> None:
-        """Tell how the node stands after a round; Consul was told while the round had its lock."""
-        cause = self._cause(cycle, unchanged_s)
+        """Report the node's state after a round, and call the `after_round` callbacks.
+
+        Consul is updated earlier, while the round holds its lock.
+        """
+        cause = self._diagnose_if_stuck(cycle, unchanged_s)
         self.status.settle(cycle, cause)
         self._reports.write_metrics(self.status)
-        sentence = f"{cycle.message}; {cause}" if cause else cycle.message
-        self.host.systemd.notify(STATUS=sentence, WATCHDOG="1")
+        message = f"{cycle.message}; {cause}" if cause else cycle.message
+        self.host.systemd.notify(STATUS=message, WATCHDOG="1")
         if self.timeline:
-            self.timeline.settle(cycle)
+            self.timeline.end_round(cycle)
         if self._spec is None:
             return
         for callback in self.after_round:
@@ -169,16 +171,17 @@ class Loop:
             except HostError as error:
                 log.debug("%s", error)
 
-    def _pause_s(self, cycle: Cycle, unchanged_s: float) -> float:
-        pause_s = SETTLED_S
+    def _interval_s(self, cycle: Cycle, unchanged_s: float) -> float:
+        """Return how long to sleep before the next round."""
+        interval_s = SETTLED_S
         if cycle.is_pending and not cycle.paused:
-            pause_s = _retry_s(unchanged_s, self._round_s)
-        return pause_s * self.jitter(0.8, 1.2)
+            interval_s = _retry_s(unchanged_s, self._round_s)
+        return interval_s * self.jitter(0.8, 1.2)
 
-    def _cause(self, cycle: Cycle, unchanged_s: float) -> str:
-        """Return what `diagnose` says of a node that gets no further; "" for any other.
+    def _diagnose_if_stuck(self, cycle: Cycle, unchanged_s: float) -> str:
+        """Return the cause that `diagnose` finds on a node that makes no progress; else "".
 
-        It is asked again after STUCK_S, for it starts a program each time.
+        It runs only once in STUCK_S, because it starts a process each time.
         """
         is_stuck = not cycle.is_ready and not cycle.paused and unchanged_s >= STUCK_S
         if self.diagnose is None or not is_stuck:
@@ -194,10 +197,10 @@ class Loop:
             log.warning("%s", cause)
         return cause
 
-    def _cycle(self) -> Cycle:
-        """Run one cycle by the spec as it is now, while no other nodeagent does.
+    def _run_round(self) -> Cycle:
+        """Read the spec, and run one cycle under the lock that excludes other nodeagent processes.
 
-        What keeps it from that is told as a step of its own: `spec` or `lock`.
+        A problem with either is reported as a step of its own: `spec` or `lock`.
         """
         try:
             paused = pause.describe(self.host.files)
@@ -214,9 +217,9 @@ class Loop:
         try:
             with self.host.files.try_lock(paths.LOCK) as is_ours:
                 if not is_ours:
-                    sentence = "another nodeagent to finish its round on this machine"
+                    message = "another nodeagent to finish its round on this machine"
                     obstacle = StepResult(
-                        "lock", "waiting", sentence, code="locked-by-other-process"
+                        "lock", "waiting", message, code="locked-by-other-process"
                     )
                     return Cycle((obstacle,), paused)
                 cycle = self._cycle_under_lock(spec)
@@ -227,26 +230,26 @@ class Loop:
             return Cycle((obstacle,))
 
     def _cycle_under_lock(self, spec: NodeSpec) -> Cycle:
-        """Run one cycle of the kind that is due: paused, with a change of role, or an ordinary one."""
-        # Read again: from now on, whoever begins a pause waits for this round to end.
+        """Run the kind of cycle that is due: paused, with a change of role, or ordinary."""
+        # Check again under the lock: from now on, `nodeagent pause` waits for this round to end.
         paused = pause.describe(self.host.files)
         if paused:
-            return run_cycle(spec, self.host, self.steps, self._progress, paused=paused)
+            return run_cycle(spec, self.host, self.steps, self._report_step, paused=paused)
         identity_record = self.host.files.read(paths.IDENTITY)
         role = recorded_role(identity_record) or spec.role
         has_new_role = role != spec.role
         if self.role_step is not None and (has_new_role or former_name(spec, self.host)):
             spec_in_old_role = replace(spec, role=role)
             return self._cycle_with_role_change(self.role_step, spec, spec_in_old_role)
-        return self._cycle_in_role(spec)
+        return self._cycle_with_cache(spec)
 
     def _cycle_with_role_change(
         self, role_step: AnyStep, new_spec: NodeSpec, old_spec: NodeSpec
     ) -> Cycle:
-        """Take up a new role or name before anything else.
+        """Change the role or the hostname, and then run the other steps.
 
-        Nothing else is done while that waits or fails. Where it is blocked, the node goes on in the
-        role that it has.
+        No other step runs while that waits or fails. If it is blocked, the node continues in its
+        old role.
         """
         role_cycle = self._run_steps(new_spec, (role_step,))
         if not (role_cycle.is_ready or role_cycle.is_blocked):
@@ -255,19 +258,19 @@ class Loop:
         rest = self._run_steps(spec, self.steps)
         return Cycle(role_cycle.results + rest.results)
 
-    def _cycle_in_role(self, spec: NodeSpec) -> Cycle:
-        """Run one cycle, in which what was done a moment ago may be taken as known."""
+    def _cycle_with_cache(self, spec: NodeSpec) -> Cycle:
+        """Run one cycle that may skip the steps that were done a moment ago."""
         clock = self.host.clock
         began = clock.monotonic()
-        known = self._known.results(spec, began)
-        cycle = self._run_steps(spec, self.steps, known)
+        cached = self._cached.results(spec, began)
+        cycle = self._run_steps(spec, self.steps, cached)
         ended = clock.monotonic()
-        expires = self._known.expires if known else ended + LONGEST_S
-        self._known = _KnownCycle(expires, spec, cycle)
+        expires = self._cached.expires if cached else ended + LONGEST_S
+        self._cached = _CachedCycle(expires, spec, cycle)
         # The next round takes as long, unless changes were made in this one, or the next is the
         # first that leaves steps out.
-        has_settled_steps = any(map(_is_settled, cycle.results))
-        is_next_shorter = not known and has_settled_steps
+        has_cacheable_steps = any(map(_is_cacheable, cycle.results))
+        is_next_shorter = not cached and has_cacheable_steps
         is_like_next = not cycle.made_changes and not is_next_shorter
         self._round_s = ended - began if is_like_next else 0.0
         return cycle
@@ -276,20 +279,21 @@ class Loop:
         self,
         spec: NodeSpec,
         steps: Sequence[AnyStep],
-        known: Mapping[str, StepResult] | None = None,
+        cached: Mapping[str, StepResult] | None = None,
     ) -> Cycle:
         """Run one cycle that may change the node."""
-        return run_cycle(spec, self.host, steps, self._progress, self.apply, known)
+        return run_cycle(spec, self.host, steps, self._report_step, self.apply, cached)
 
-    def _progress(self, result: StepResult) -> None:
+    def _report_step(self, result: StepResult) -> None:
+        """Pass a step's new result to the status file, the timeline and systemd."""
         self.status.update(result)
         if self.timeline:
-            self.timeline.note(result)
+            self.timeline.record_step(result)
         if result.state == "changing":
             self.host.systemd.notify(STATUS=f"{result.name}: {result.message}")
 
-    def _sleep(self, pause_s: float, cycle: Cycle) -> bool:
-        """Sleep until `pause_s` has passed, an event wakes, or Consul has lost the leader it had.
+    def _sleep(self, interval_s: float, cycle: Cycle) -> bool:
+        """Sleep for `interval_s`, or until there is an event or Consul has lost its leader.
 
         `nodeagent resume` ends the sleep of a paused node, too. The watchdog is fed meanwhile.
         Returns whether there was an event.
@@ -297,14 +301,14 @@ class Loop:
         clock = self.host.clock
         is_paused = bool(cycle.paused)
         was_woken = False
-        end = clock.monotonic() + pause_s
+        end = clock.monotonic() + interval_s
         while (left_s := end - clock.monotonic()) > 0:
             self.host.systemd.notify(WATCHDOG="1")
-            longest_s = RESUMED_S if is_paused else FEED_S
-            if clock.wait(min(left_s, longest_s)):
+            max_wait_s = RESUME_POLL_S if is_paused else WATCHDOG_INTERVAL_S
+            if clock.wait(min(left_s, max_wait_s)):
                 was_woken = True
                 now = clock.monotonic()
-                end = min(end, now + self._rate_limit.rest_s(now))
+                end = min(end, now + self._rate_limit.delay_s(now))
             elif watchers.has_lost_leader(self.host, cycle):
                 break
             if is_paused and not self.host.files.exists(paths.PAUSED):
@@ -312,11 +316,11 @@ class Loop:
         return was_woken
 
 
-def _is_settled(result: StepResult) -> bool:
+def _is_cacheable(result: StepResult) -> bool:
     return result.state == "done" and not result.is_pending
 
 
 def _retry_s(waited_s: float, round_s: float) -> float:
-    """Return the pause before the next round of a node that has waited for so long."""
-    pause_s = max(SHORTEST_S, SHARE * waited_s, ROUNDS * round_s)
-    return min(pause_s, LONGEST_S)
+    """Return the interval before the next round of a node that has waited for `waited_s`."""
+    interval_s = max(MIN_RETRY_S, BACKOFF_FACTOR * waited_s, IDLE_FACTOR * round_s)
+    return min(interval_s, LONGEST_S)

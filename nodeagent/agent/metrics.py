@@ -1,8 +1,8 @@
-"""How this node stands, for Prometheus: a file that node_exporter's textfile collector reads.
+"""Writes this node's Prometheus metrics to a file for node_exporter's textfile collector.
 
-It is written where Debian's prometheus-node-exporter looks, if that is installed. The agent listens
-on no port for it. When the agent has ended, the file stays as it was: the exporter's own metric
-node_textfile_mtime_seconds tells its age.
+The file is in the directory that Debian's prometheus-node-exporter reads, if that is installed. The
+agent listens on no port for metrics. When the agent stops, the file stays as it was: the exporter's
+own metric node_textfile_mtime_seconds shows its age.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NODE_STATES = ("ready", "waiting", "blocked", "paused")
 CERTIFICATES = {"consul": paths.CONSUL_CERTIFICATE, "engine": paths.ENGINE_CERTIFICATE}
 
 Labels = Mapping[str, str]
-Sample = tuple[Labels, float]  # a value, and what it is of
+Sample = tuple[Labels, float]
 
 
 def publish(host: Host, about: Labels, status: Status) -> None:
@@ -75,7 +75,7 @@ def render(about: Labels, status: Status, expiry_times: Mapping[str, float]) -> 
 
 
 def _state_samples(labels: Labels, states: Iterable[str], present: str) -> Iterator[Sample]:
-    """Yield 1 for the present state and 0 for every other one, as Prometheus has it for enums."""
+    """Yield 1 for the present state and 0 for every other one: Prometheus' convention for enums."""
     for state in states:
         yield {**labels, "state": state}, state == present
 
@@ -85,7 +85,7 @@ def _family(name: str, description: str, samples: Iterable[Sample]) -> list[str]
     full_name = f"nodeagent_{name}"
     lines = [f"# HELP {full_name} {description}", f"# TYPE {full_name} gauge"]
     for labels, value in samples:
-        # In ASCII, as all values here are, the format escapes them as JSON does.
+        # All values here are ASCII, for which the format has the same escapes as JSON.
         label_pairs = [f"{label}={json.dumps(text)}" for label, text in labels.items()]
         joined_labels = ",".join(label_pairs)
         lines.append(f"{full_name}{{{joined_labels}}} {float(value):.15g}")

@@ -1,9 +1,9 @@
-"""How soon a round may follow the news that ends the agent's sleep.
+"""Limits how soon a round may follow an event that wakes the agent, like a token bucket.
 
-Whatever changes in the cluster's record is news to all servers, and a worker's root can change his
-part of it without end. So news is followed at once, but not for ever: after BURST_S of rounds, the
-agent rests ROUNDS times as long as they take. Its machine has other work, and an operator's command
-needs a moment between two rounds.
+Every change to the cluster's keys in Consul wakes all servers, and root on a worker can change that
+worker's keys without end. So events are handled at once, but not for ever: after BURST_S of rounds,
+the agent idles IDLE_FACTOR times as long as they take. Its machine has other work, and an
+operator's command needs a moment between two rounds.
 """
 
 from __future__ import annotations
@@ -11,31 +11,32 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 BURST_S = 20.0
-ROUNDS = 3
+IDLE_FACTOR = 3
 
 
 @dataclass
 class RateLimit:
-    """Counts the time of the rounds that follow news; all times are by the monotonic clock."""
+    """A budget for the time of rounds that events cause. Times are by the monotonic clock."""
 
-    _left_s: float = BURST_S  # that rounds may still take, one right after the other
-    _known_at: float = 0.0
+    _budget_s: float = BURST_S  # how long rounds may still run without a delay between them
+    _updated_at: float = 0.0
 
-    def count(self, began: float, ended: float) -> None:
-        """Take a round into account.
+    def record_round(self, began: float, ended: float) -> None:
+        """Charge a round to the budget.
 
-        Only the last one is rested for: after many, a node that goes must not have to wait long.
+        The debt is never more than the last round, so that a node that leaves after many rounds
+        does not have to wait long.
         """
-        self._earn(began)
-        self._left_s = max(self._left_s, 0.0) - (ended - began)
-        self._known_at = ended
+        self._refill(began)
+        self._budget_s = max(self._budget_s, 0.0) - (ended - began)
+        self._updated_at = ended
 
-    def rest_s(self, now: float) -> float:
-        """Return how long news has to wait now."""
-        self._earn(now)
-        return max(0.0, -self._left_s) * ROUNDS
+    def delay_s(self, now: float) -> float:
+        """Return how long an event has to wait now."""
+        self._refill(now)
+        return max(0.0, -self._budget_s) * IDLE_FACTOR
 
-    def _earn(self, now: float) -> None:
-        earned_s = (now - self._known_at) / ROUNDS
-        self._left_s = min(self._left_s + earned_s, BURST_S)
-        self._known_at = now
+    def _refill(self, now: float) -> None:
+        refill_s = (now - self._updated_at) / IDLE_FACTOR
+        self._budget_s = min(self._budget_s + refill_s, BURST_S)
+        self._updated_at = now

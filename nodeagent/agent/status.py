@@ -1,12 +1,12 @@
-"""How a node stands, for people and for other programs.
+"""The node's status, for people and for other programs.
 
 `StatusFile` writes it to /run/nodeagent/status.json while the agent works. `nodeagent status` reads
-that file (`read_status`) and shows it (`status_text`), so that it needs neither root nor an agent
-that answers. docs/status.schema.json describes the same as JSON.
+that file (`read_status`) and formats it (`status_text`), so it needs neither root nor a responsive
+agent. docs/status.schema.json describes the JSON.
 
 The agent itself never reads the file: what it does follows from what it observes. The rest of this
-module makes text for terminals, also for `plan` and for `status --cluster`. Its imports are light,
-for `status` is to answer at once.
+module formats text for terminals, also for `plan` and for `status --cluster`. Its imports are
+light, because `status` has to answer at once.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ START = (
 )
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Listener = Callable[[Status, float], None]  # gets the body, and s since the agent began
-MARKS = {  # for each state of a step
+MARKS = {  # what is printed for each state of a step
     "done": "ok",
     "changing": "..",
     "waiting": "..",
@@ -54,16 +54,16 @@ MARKS = {  # for each state of a step
 
 @dataclass
 class StatusFile:
-    """`/run/nodeagent/status.json`: written again on each news, and never read to decide."""
+    """Writes /run/nodeagent/status.json after each change. No decision depends on the file."""
 
-    files: Files | None  # None: nothing is written; the file is the running agent's alone
+    files: Files | None  # None: nothing is written, because only the running agent may
     clock: Clock
     pid: int
     node: str  # its host name
     steps: Sequence[str]  # their names, in the order in which they are shown
     about: Mapping[str, str] = field(default_factory=dict)  # cluster, role and security
     listener: Listener | None = None
-    diagnosis: str = ""  # what `diagnose` says of a node that gets no further
+    diagnosis: str = ""  # the cause that `diagnose` found on a node that makes no progress
     _steps: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name
     _node_state: dict[str, Any] = field(default_factory=dict)
     _written: str = ""  # the body as it was written last
@@ -93,7 +93,7 @@ class StatusFile:
         }
 
     def update(self, result: StepResult) -> None:
-        """Take note of how one step stands, and write it down if that is news."""
+        """Record one step's result, and write the file if that changes it."""
         step = self._steps.setdefault(result.name, {"began_s": None, "done_s": None})
         now_s = self._elapsed_s()
         if result.state != "held" and step["began_s"] is None:
@@ -107,9 +107,9 @@ class StatusFile:
         self.write()
 
     def settle(self, cycle: Cycle, diagnosis: str = "") -> None:
-        """Take note of how the whole node stands, and of what `diagnose` says of it."""
+        """Record the state of the whole node after a cycle, and the cause from `diagnose`."""
         self.diagnosis = diagnosis
-        state = _state_of(cycle)
+        state = _node_state_name(cycle)
         if state == "ready" and self._node_state["ready_s"] is None:
             self._node_state["ready_s"] = self._elapsed_s()
         self._update_transient_steps(cycle)
@@ -125,9 +125,9 @@ class StatusFile:
         self.write()
 
     def _update_transient_steps(self, cycle: Cycle) -> None:
-        """Show `spec` and `role` as steps, but only as long as there is trouble with them.
+        """Show `spec` and `role` as steps, but only while the cycle has them.
 
-        `lock` is in the node's sentence alone.
+        `lock` appears only in the node's message.
         """
         transient = {result.name: result for result in cycle.results}
         for name in (*self.steps, "lock"):
@@ -143,11 +143,11 @@ class StatusFile:
 
     @property
     def body(self) -> dict[str, Any]:
-        """How the node and its steps stand: what makes a new status worth writing."""
+        """The state of the node and its steps. The file is written only when this changes."""
         return {**self._node_state, "steps": self._steps}
 
     def write(self) -> None:
-        """Write the file and call the listener, if anything is new."""
+        """Write the file and call the listener, if the body has changed."""
         body = self.body
         text = json.dumps(body)
         if text == self._written:
@@ -173,12 +173,12 @@ class StatusFile:
         text = json.dumps({**head, **body}) + "\n"
         try:
             files.write(paths.STATUS, text, 0o644)
-        except HostError as error:  # it is written for people: the node goes on without it
+        except HostError as error:  # the file is only for people, so the agent continues
             log.warning("%s", error)
             self._written = ""
 
 
-def _state_of(cycle: Cycle) -> str:
+def _node_state_name(cycle: Cycle) -> str:
     if cycle.paused:
         return "paused"
     if cycle.is_ready:
@@ -199,7 +199,7 @@ def read_status(files: Files) -> dict[str, Any] | None:
     try:
         status = json_text.parse(text)
         status["is_running"] = _is_alive(files, status["pid"])
-        status_text(status, columns=80)  # what cannot be shown has another shape
+        status_text(status, columns=80)  # raises if the JSON has another shape
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
     return dict(status)
@@ -208,7 +208,7 @@ def read_status(files: Files) -> dict[str, Any] | None:
 def _is_alive(files: Files, pid: int) -> bool:
     """Whether the agent that wrote the status still runs.
 
-    Its lock alone does not tell, for the next agent may hold it by now.
+    The lock alone does not show that, because the next agent may hold it by now.
     """
     has_process = files.exists(Path("/proc") / str(pid))
     try:
@@ -224,10 +224,10 @@ def status_text(status: Status | None, columns: int, *, fix_columns: int | None 
     """
     if status is None:
         return "\n".join(paragraph(f"{NEVER_RAN}; {START}", columns)) + "\n"
-    sentence = _headline(status)
+    message = _headline(status)
     if not status["is_running"]:
-        sentence = f"nodeagent is not running; its last status was: {sentence}"
-    lines = paragraph(f"{status['node']}: {sentence}", columns)
+        message = f"nodeagent is not running; its last status was: {message}"
+    lines = paragraph(f"{status['node']}: {message}", columns)
     for name, step in status["steps"].items():
         lines += _step_lines(name, step, columns, fix_columns or columns)
     if status.get("paused"):
@@ -242,19 +242,19 @@ def status_text(status: Status | None, columns: int, *, fix_columns: int | None 
 
 
 def _headline(status: Status) -> str:
-    """Return the node's sentence, shortened where a step below says the rest of it.
+    """Return the node's message, shortened if the line of a step has the rest of it.
 
     "waiting at quorum: 1 of 3 servers are alive" becomes "waiting at quorum".
     """
     paused = status.get("paused")
-    sentence = str(status["sentence"]).removeprefix(f"{paused}; ")
+    message = str(status["sentence"]).removeprefix(f"{paused}; ")
     name = status.get("step")
     step = status["steps"].get(name)
-    if step:  # it may have got further since the node's sentence was written
+    if step:  # it may have made progress since the node's message was written
         short = f"{step['state']} at {name}"
-        if sentence.startswith(f"{short}: {step['sentence']}"):
-            sentence = short
-    return f"paused; {sentence}" if paused else sentence
+        if message.startswith(f"{short}: {step['sentence']}"):
+            message = short
+    return f"paused; {message}" if paused else message
 
 
 def _step_lines(name: str, step: Mapping[str, Any], columns: int, fix_columns: int) -> list[str]:
@@ -270,12 +270,12 @@ def _step_lines(name: str, step: Mapping[str, Any], columns: int, fix_columns: i
 
 
 def pause_notice(paused: str) -> str:
-    """Return what nobody who looks at a paused node may miss."""
+    """Return the prominent notice that a paused node shows."""
     return f"NOTHING IS CHANGED HERE: {paused}; sudo nodeagent resume"
 
 
 def sentence_of(status: Status | None) -> str:
-    """Return how this node stands in one line, from what `read_status` returned."""
+    """Return this node's status in one line, from what `read_status` returned."""
     if status is None:
         return NEVER_RAN
     if not status["is_running"]:
@@ -283,31 +283,31 @@ def sentence_of(status: Status | None) -> str:
     return str(status["sentence"])
 
 
-def wrapped(head: str, sentence: str, tail: str, columns: int) -> list[str]:
-    """Return the lines of one row: `head`, the sentence beside it, `tail` at the right edge."""
+def wrapped(head: str, message: str, tail: str, columns: int) -> list[str]:
+    """Return the lines of a table row: `head`, the wrapped message, `tail` at the right edge."""
     tail_width = 9 if tail else 0
     width = max(columns - len(head) - tail_width, 20)
-    first, *rest = _fill(sentence, width)
+    first, *rest = _fill(message, width)
     first_line = f"{head}{first:{width}} {tail:>8}"
     indent = " " * len(head)
     return [first_line.rstrip(), *(indent + line for line in rest)]
 
 
-def paragraph(sentence: str, columns: int) -> list[str]:
-    """Return the lines of a sentence, of which all but the first are indented."""
+def paragraph(message: str, columns: int) -> list[str]:
+    """Wrap a message into lines, of which all but the first are indented."""
     width = max(columns - 2, 20)
-    first, *rest = _fill(sentence, width)
+    first, *rest = _fill(message, width)
     return [first, *("  " + line for line in rest)]
 
 
-def _fill(sentence: str, width: int) -> list[str]:
-    """Break a sentence into lines, but no path or unit at its hyphens, so that it can be copied."""
-    return textwrap.wrap(sentence, width, break_on_hyphens=False) or [""]
+def _fill(message: str, width: int) -> list[str]:
+    """Wrap a message, but not at hyphens, so that paths and unit names can be copied."""
+    return textwrap.wrap(message, width, break_on_hyphens=False) or [""]
 
 
 def plan_row(preview: Preview) -> JsonObject:
     """Return what a cycle would do in one step, for `plan_text` and `plan_json`."""
-    from nodeagent.converge.plan import Plan  # here, for the verb `status` is faster without it
+    from nodeagent.converge.plan import Plan  # imported here to keep the verb `status` fast
 
     plan = preview.plan or Plan()
     return {
@@ -338,21 +338,20 @@ def plan_text(
         lines += paragraph(pause_notice(paused), columns)
     for row in rows:
         head = f"  {row['name']:9} "
-        for sentence in plan_sentences(row):
-            width = columns
-            if sentence.startswith("fix: ") and fix_columns:
-                width = fix_columns
-            lines += wrapped(head, sentence, "", width)
-            head = " " * len(head)  # the name stands before the first sentence alone
+        for message in _plan_messages(row):
+            lines += wrapped(head, message, "", columns)
+            head = " " * len(head)  # only the first message has the step's name
+        if row["is_known"] and row["blocked"]:
+            lines += wrapped(head, f"fix: {row['fix']}", "", fix_columns or columns)
     return "\n".join(lines) + "\n"
 
 
-def plan_sentences(row: JsonObject) -> list[str]:
-    """Return a sentence for each change; or why there is none, and what to do about it."""
+def _plan_messages(row: JsonObject) -> list[str]:
+    """Return a message for each change of a step, or one that says why there is none."""
     if not row["is_known"]:
         return [row["error"] or "not known before the steps above are done"]
     if row["blocked"]:
-        return [f"blocked: {row['blocked']}", f"fix: {row['fix']}"]
+        return [f"blocked: {row['blocked']}"]
     if row["waits_for"]:
         return [f"waits for {row['waits_for']}"]
     return row["changes"] or [f"nothing to do: {row['summary']}"]
@@ -370,21 +369,21 @@ def plan_json(rows: Iterable[JsonObject], paused: str = "") -> JsonObject:
 
 
 class Lines:
-    """A listener that prints a line whenever a step has something new to say."""
+    """A listener that prints a line whenever a step's state or message changes."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
-        self._printed: dict[str, tuple[str, str]] = {}  # by step: its state and sentence
+        self._printed: dict[str, tuple[str, str]] = {}  # by step: its state and message
 
     def __call__(self, body: Status, elapsed_s: float) -> None:
         for name, step in body["steps"].items():
             state = step["state"]
-            sentence = step["sentence"]
-            is_printed = self._printed.get(name) == (state, sentence)
+            message = step["sentence"]
+            is_printed = self._printed.get(name) == (state, message)
             if is_printed or state == "held":
                 continue
-            self._printed[name] = (state, sentence)
-            line = f"{elapsed_s:6.1f} s  {MARKS[state]:2}  {name:9} {sentence}"
+            self._printed[name] = (state, message)
+            line = f"{elapsed_s:6.1f} s  {MARKS[state]:2}  {name:9} {message}"
             print(line, file=self._out, flush=True)
 
 
@@ -396,5 +395,5 @@ def columns() -> int:
 
 
 def fix_columns() -> int | None:
-    """Return how wide a fix may be: as the terminal (None), or on one line of a file or a pipe."""
+    """Return the width for a fix: None in a terminal; else so wide that it stays on one line."""
     return None if sys.stdout.isatty() else 4096

@@ -1,7 +1,7 @@
-"""The boot story: every step of a node, in the order in which the agent runs them.
+"""Every step of a node, in the order in which the agent runs them.
 
-Each cycle begins again at the top. A step runs once all those that it `requires` are done, and they
-have to stand above it. docs/how-it-works.md says in a line what each of them makes true.
+Each cycle begins at the top. A step runs once all steps that it `requires` are done, and those have
+to be listed above it. docs/how-it-works.md says in one line what each step ensures.
 """
 
 from nodeagent.converge.plan import AnyStep

@@ -1,11 +1,11 @@
-"""What runs before each start of the Engine of a classic Swarm; docker.service calls it.
+"""Delays each start of a classic Swarm's Engine until its cluster store, Consul, has a quorum.
 
-Such an Engine keeps its networks in Consul. At boot, Consul may start beside the Engine, which then
-starts its containers before their networks are there, and not again: so the Engine is held until
-Consul has a quorum. An Engine that was upgraded past 20.10 has no such store, and does not start
-with the options for it: they are taken out of daemon.json first.
+docker.service calls it. Such an Engine keeps its networks in Consul. At boot both may start at the
+same time. The Engine would then start its containers before their networks exist, and not try
+again. An Engine that was upgraded past 20.10 has no cluster store, and does not start with the
+options for one, so they are removed from daemon.json first.
 
-The unit's drop-in, `DROP_IN` in `steps.classic.port`, says when this is called.
+The unit's drop-in, `DROP_IN` in steps/classic/engine_port.py, says when this is called.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from nodeagent import paths
 from nodeagent.converge import pause
 from nodeagent.converge.changes import KEEP_MODE
 from nodeagent.errors import HostError
+from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
 from nodeagent.spec.engine_options import Options, Record
@@ -24,17 +25,17 @@ from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
 
-# How long an Engine is held for a quorum that may not come. Machines that were all switched on at
-# once are together after a third of that.
-LONGEST_S = 60.0
+# How long an Engine is delayed for a quorum that may never come. Machines that were all switched on
+# at once have one after a third of that.
+QUORUM_TIMEOUT_S = 60.0
 RETRY_S = 0.2
 
 
 def prepare(host: Host) -> None:
-    """Take out of daemon.json what this Engine cannot have; else wait for its store, bounded.
+    """Remove the cluster store from daemon.json if this Engine cannot use it; else wait for it.
 
     Raises HostError when the Engine's program or its options cannot be read. Never takes the
-    agent's lock: the agent may be the one who waits for the Engine to start.
+    agent's lock, because the agent may be waiting for the Engine to start.
     """
     daemon_json = host.files.read(paths.DAEMON_JSON)
     record_text = host.files.read(paths.ENGINE_RECORD)
@@ -47,13 +48,13 @@ def prepare(host: Host) -> None:
         return
     reason = mode.why_not(host)
     if reason:
-        _take_out_store(host, present, record, reason)
+        _remove_store_options(host, present, record, reason)
     else:
         _wait_for_quorum(host)
 
 
-def _take_out_store(host: Host, present: Options, record: Record, reason: str) -> None:
-    """Remove the store that we have put into daemon.json, unless the agent is paused."""
+def _remove_store_options(host: Host, present: Options, record: Record, reason: str) -> None:
+    """Remove the store options that nodeagent wrote to daemon.json, unless the node is paused."""
     ours: list[str] = []
     for key in engine_options.STORE:
         value = present.get(key)
@@ -71,18 +72,17 @@ def _take_out_store(host: Host, present: Options, record: Record, reason: str) -
 
 
 def _wait_for_quorum(host: Host) -> None:
-    """Hold the Engine until Consul has a quorum, for LONGEST_S at most.
+    """Wait until Consul has a quorum, for QUORUM_TIMEOUT_S at most.
 
-    If there was none, STORE_MISSED tells the agent to restart the Engine once there is.
+    After a timeout, the marker paths.STORE_MISSED makes the agent restart the Engine once there is
+    a quorum.
     """
-    end = host.clock.monotonic() + LONGEST_S
-    while not _has_quorum(host):
-        if host.clock.monotonic() >= end:
-            log.warning("the Engine starts without its store: Consul has no quorum")
-            host.files.write(paths.STORE_MISSED, "", 0o600)
+    for _ in polling.attempts(host.clock, interval_s=RETRY_S, timeout_s=QUORUM_TIMEOUT_S):
+        if _has_quorum(host):
+            host.files.remove(paths.STORE_MISSED)  # an earlier start may have timed out
             return
-        host.clock.wait(RETRY_S)
-    host.files.remove(paths.STORE_MISSED)  # an earlier start had to do without
+    log.warning("the Engine starts without its store: Consul has no quorum")
+    host.files.write(paths.STORE_MISSED, "", 0o600)
 
 
 def _has_quorum(host: Host) -> bool:

@@ -1,4 +1,4 @@
-"""Threads that wake the agent's loop as soon as something has happened that it has to see to."""
+"""Threads that wake the agent's loop as soon as an event needs a round."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from nodeagent.steps.swarm import mode
 
 
 def watch(
-    host: Host, spec: Spec, stop: threading.Event, on_consul_news: Callback
+    host: Host, spec: Spec, stop: threading.Event, on_consul_event: Callback
 ) -> tuple[threading.Thread, ...]:
-    """Start threads that wake the loop, until `stop`, when something moves that it has to see to.
+    """Start threads that wake the loop on events, until `stop` is set.
 
-    That is: the Engine or a container of ours has ended, a routing rule has gone, the cluster's
-    record in Consul has changed, a classic Swarm has another leader, or a new machine's packages
-    are installed. `on_consul_news` is called, too, after an outage of Consul.
+    The events are: the Engine or one of nodeagent's containers has stopped, a routing rule is gone,
+    the cluster's keys in Consul have changed, a classic Swarm has another leader, or a new
+    machine's packages are installed. `on_consul_event` is called whenever the watch on the
+    cluster's keys wakes the loop, which includes the end of an outage of Consul.
     """
 
     wake = host.clock.wake
@@ -32,20 +33,20 @@ def watch(
         host.systemd.watch(paths.ENGINE_UNIT, wake, stop)
 
     def on_consul() -> None:
-        # A server has to see to everything below the cluster's prefix, a worker only to what
-        # concerns all workers. If it were woken by every other's keys, each node that joins would
-        # have all the others ask Consul.
-        keys = spec.key_prefix if spec.is_server else f"{spec.key_prefix}worker/"
+        # A server has to handle everything below the cluster's prefix, a worker only what concerns
+        # all workers. If workers were woken by every other node's keys, each node that joins would
+        # make all the others query Consul.
+        prefix = spec.key_prefix if spec.is_server else f"{spec.key_prefix}worker/"
 
         def wake_all() -> None:
             wake()
-            on_consul_news()
+            on_consul_event()
 
-        host.consul.watch(keys, wake_all, stop)
+        host.consul.watch(prefix, wake_all, stop)
 
     def on_primary() -> None:
         is_classic = False
-        with contextlib.suppress(HostError):  # its program cannot be read: the slow timer is left
+        with contextlib.suppress(HostError):  # dockerd cannot be read: the timer has to do
             is_classic = mode.decide(spec, host).is_classic
         if is_classic:
             host.consul.watch(membership.LEADER, wake, stop)
@@ -70,8 +71,8 @@ def watch(
 def has_lost_leader(host: Host, cycle: Cycle) -> bool:
     """Whether Consul had a leader in the last cycle, and has none now.
 
-    No thread can watch for that, because a blocking query goes on waiting when its server is cut
-    off. So the loop asks while it sleeps.
+    No thread can watch for that, because a blocking query keeps waiting when its server is cut off.
+    So the loop polls while it sleeps.
     """
     if not cycle.is_ready or cycle.state_of(quorum.STEP) != "done":
         return False

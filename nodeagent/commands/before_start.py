@@ -1,8 +1,8 @@
-"""The verbs that systemd runs before daemons start: `before-engine` and `before-daemons`.
+"""The internal verbs that systemd runs before daemons start: `before-engine`, `before-daemons`.
 
-Nobody has to type them. `nodeagent-identity.service` runs `before-daemons` at boot, and a drop-in
-of docker.service runs `before-engine` before each start of a classic Swarm's Engine. What they do
-is in `agent/cloned_disk.py` and `agent/wait_for_cluster_store.py`. The daemons start even if they fail.
+`nodeagent-identity.service` runs `before-daemons` at boot (`agent/cloned_disk.py`). A drop-in of
+docker.service runs `before-engine` before each start of a classic Swarm's Engine
+(`agent/wait_for_cluster_store.py`). The daemons start even if these verbs fail.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def add_to(verbs: Any) -> None:
 
 
 def run_before_engine(_arguments: argparse.Namespace) -> int:
-    """Return 0 when the Engine may start; it is held for a minute at most."""
+    """Return 0 when the Engine may start; it is delayed by a minute at most."""
     need_root("before-engine")
     from nodeagent.agent import wait_for_cluster_store
     from nodeagent.machine.adapters.local_host import local_host
@@ -42,7 +42,7 @@ def run_before_engine(_arguments: argparse.Namespace) -> int:
 
 
 def run_before_daemons(arguments: argparse.Namespace) -> int:
-    """Return 0 when no other machine's state is in the daemons' way; else raises HostError."""
+    """Return 0 when the daemons will find no other machine's state; else raises HostError."""
     need_root("before-daemons")
     from nodeagent.agent import cloned_disk
     from nodeagent.machine.adapters.local_host import local_host

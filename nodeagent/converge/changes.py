@@ -1,12 +1,12 @@
 """The changes that a plan can ask for on this machine: files, units, images and containers.
 
-A change is a record. `str(change)` is the sentence that `plan`, the log and the timeline show, so
-it is one short line without secrets; `apply` makes the change, and raises HostError when something
+A change is a record. `str(change)` is the message that `plan`, the log and the timeline show, so it
+is one short line without secrets. `apply` makes the change, and raises HostError when something
 outside the program fails.
 
 The agent can be killed before, after and between any two changes. So no change relies on another
-one of the same plan, and each can be made a second time without harm. Changes of what stands in
-Consul and in the Swarm are in `converge/cluster_changes.py`.
+one of the same plan, and each is idempotent. Changes to Consul's data and to the Swarm are in
+`converge/cluster_changes.py`.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ KEEP_MODE = None  # for WriteFile: the replaced file's owner and mode; a new fil
 
 
 class Change(Protocol):
-    """One thing to be done to this node or, through Consul, to the cluster's record.
+    """One thing to be done to this node or, through Consul, to the cluster's shared state.
 
-    A class that touches only files or Consul says so by `leaves_daemons_alone = True`: units,
-    addresses and the Engine then stay as they were observed, and are not asked again.
+    A class that touches only files or Consul declares `leaves_daemons_alone = True`. What was
+    observed of units, addresses and the Engine then stays valid, and is not queried again.
     """
 
     def apply(self, host: Host) -> None:
@@ -48,8 +48,8 @@ def is_marker(change: Change) -> bool:
     return isinstance(change, (WriteFile, RemoveFile)) and paths.is_marker(change.path)
 
 
-def subject_of(change: Change) -> str:
-    """Return the path of the file that a change concerns, or of its unit's; "" if it has neither."""
+def changed_path(change: Change) -> str:
+    """Return the path of the file or the unit file that a change concerns; "" for neither."""
     unit = getattr(change, "unit", "")
     return str(paths.UNITS / unit if unit else getattr(change, "path", ""))
 
@@ -59,12 +59,12 @@ def subject_of(change: Change) -> str:
 
 @dataclass(frozen=True)
 class WriteFile:
-    """Replace a file as a whole: after a kill it is the old one or the new one."""
+    """Replace a file atomically: after a kill it is the old one or the new one."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
     path: Path
-    text: str = field(repr=False)  # it may hold what is not for the log
+    text: str = field(repr=False)  # it may hold what must not be logged
     mode: int | None  # or KEEP_MODE
 
     def __str__(self) -> str:
@@ -120,9 +120,9 @@ class RemoveTree:
 
 @dataclass(frozen=True)
 class MoveFile:
-    """Move a file or directory that is of no use here any more, so that it can still be had.
+    """Move away a file or directory that is no longer used, so that it can still be recovered.
 
-    Nothing may be at `target` yet, and it has to be on the same file system.
+    `target` must not exist yet, and has to be on the same file system.
     """
 
     path: Path
@@ -173,7 +173,7 @@ class RenameOutsideSandbox:
 
 @dataclass(frozen=True)
 class Fetch:
-    """Get a file from a URL or a path; nothing is at `path` unless the digest is right."""
+    """Download or copy a file to `path`, which is created only if the SHA-256 is right."""
 
     location: str
     path: Path
@@ -200,22 +200,25 @@ class FetchFromServers:
         return f"get image {self.image} from a server that has it, or pull it"
 
     def apply(self, host: Host) -> None:
-        alive = feed_watchdog(host)
+        on_progress = feed_watchdog(host)
         try:
-            fetch_from_servers(host, self.servers, self.sha256, self.path, alive)
+            fetch_from_servers(host, self.servers, self.sha256, self.path, on_progress)
         except HostError:
             self.pull.apply(host)
 
 
 def fetch_from_servers(
-    host: Host, servers: Collection[str], sha256: str, path: Path, alive: Callable[[], None]
+    host: Host, servers: Collection[str], sha256: str, path: Path, on_progress: Callable[[], None]
 ) -> None:
-    """Get a file from the first server that has it; raises HostError if none has."""
+    """Download a file from the first server that has it; raises HostError if none has.
+
+    `on_progress` is called as long as data keeps coming.
+    """
     failure = HostError("fetch", sha256, "`join` names no server")
     for server in servers:
         location = f"http://{server}:{paths.FILES_PORT}/{sha256}"
         try:
-            host.web.fetch(location, path, sha256, alive)
+            host.web.fetch(location, path, sha256, on_progress)
             return
         except HostError as error:
             failure = error
@@ -224,7 +227,7 @@ def fetch_from_servers(
 
 @dataclass(frozen=True)
 class UnpackProgram:
-    """Put a program at `path`, mode 755, out of a .zip with that one file; or copy it there."""
+    """Install a program at `path` with mode 755, from a .zip with that one file or as a copy."""
 
     archive: Path
     path: Path
@@ -241,7 +244,7 @@ class UnpackProgram:
 
 @dataclass(frozen=True)
 class CutConnections:
-    """Break what another machine has connected to a port of this one; it connects again."""
+    """Reset another machine's connections to a port of this one, so that it connects again."""
 
     address: str
     port: int
@@ -272,7 +275,7 @@ class StartUnit:
 
 @dataclass(frozen=True)
 class StartUnitNoBlock:
-    """Start a unit that takes its time, and do not wait for it."""
+    """Start a unit without waiting for it, like `systemctl start --no-block`."""
 
     unit: str
     reason: str
@@ -286,16 +289,17 @@ class StartUnitNoBlock:
 
 @dataclass(frozen=True)
 class StartTransientUnit:
-    """Start a command outside the agent's sandbox, as a unit that has no file.
+    """Start a command outside the agent's sandbox, in a transient unit.
 
-    It ends before the agent does: whoever stops that may go on to remove its files.
+    The unit is stopped before the agent is, because whoever stops the agent may remove its files
+    next.
     """
 
     unit: str
     purpose: str  # completes "it is to …"
     command: tuple[str, ...]
     properties: tuple[str, ...] = ()  # of the unit, as NAME=VALUE
-    waits: bool = True  # until it has started, which is after the agent has
+    waits: bool = True  # until the unit has started, which is after the agent has
 
     def __str__(self) -> str:
         return self.purpose
@@ -325,9 +329,10 @@ class StopUnit:
 
 @dataclass(frozen=True)
 class RestartUnit:
-    """Restart a unit; with `session`, only while this node still holds the cluster's lock for it.
+    """Restart a unit; with `session`, only while this node still holds the cluster's lock.
 
-    Members of a Swarm take turns by that lock, so that their Engines are not all away at once.
+    With that lock the members of a Swarm restart one at a time, so that their Engines are not all
+    down at once.
     """
 
     unit: str
@@ -344,7 +349,7 @@ class RestartUnit:
 
 @dataclass(frozen=True)
 class ReloadUnit:
-    """Have a unit's process read its own configuration again; see ReloadUnits for unit files."""
+    """Have a unit's process reload its own configuration; see DaemonReload for unit files."""
 
     unit: str
     reason: str
@@ -358,7 +363,7 @@ class ReloadUnit:
 
 @dataclass(frozen=True)
 class EnableUnit:
-    """Have a unit start at each boot from the next one on."""
+    """Enable a unit, so that it starts at each boot; it is not started now."""
 
     unit: str
 
@@ -371,7 +376,7 @@ class EnableUnit:
 
 @dataclass(frozen=True)
 class DisableUnit:
-    """Stop a unit, and have it start at no boot any more."""
+    """Stop and disable a unit."""
 
     unit: str
 
@@ -397,7 +402,7 @@ class DaemonReload:
 class Reboot:
     """Ask for a reboot and return at once; `session` is as for RestartUnit."""
 
-    marker: Path  # a file below /run: as long as this boot lasts, it says that one was asked for
+    marker: Path  # below /run: it shows, until the reboot, that one was requested
     reason: str
     session: str = ""  # the lock's session in Consul; "": no lock is needed
 
@@ -432,7 +437,7 @@ class LoadImage:
 
 @dataclass(frozen=True)
 class PullImage:
-    """Have the System Engine get an image from its registry."""
+    """Have the System Engine pull an image from its registry."""
 
     image: str
 
@@ -445,10 +450,10 @@ class PullImage:
 
 @dataclass(frozen=True)
 class UseArchiveOrPull:
-    """Use the file of an image that other servers had, or pull the image where it is not in there.
+    """Use an image archive from the other servers; pull the image if the archive lacks it.
 
-    User-data that a server made names that file by its digest, and later owners edit the image
-    alone.
+    User-data that a server made names that archive by its SHA-256, and the owner may later edit
+    only the name of the image.
     """
 
     use: Change
@@ -469,7 +474,7 @@ class UseArchiveOrPull:
 
 @dataclass(frozen=True)
 class RunContainer:
-    """Make and start a container, in place of any other of its name."""
+    """Create and start a container, in place of any other with its name."""
 
     container: Container
 
@@ -482,7 +487,7 @@ class RunContainer:
 
 @dataclass(frozen=True)
 class StartContainer:
-    """Start a container that is there and does not run."""
+    """Start a container that exists and is stopped."""
 
     name: str
 
@@ -509,9 +514,9 @@ class RestartContainer:
 
 @dataclass(frozen=True)
 class DisableRestartPolicy:
-    """Turn off a container's restart policy: its process is about to end by itself, and for good.
+    """Turn off a container's restart policy, because its process is about to exit for good.
 
-    Consul ends like that when this node leaves the cluster.
+    Consul exits like that when this node leaves the cluster.
     """
 
     name: str
@@ -525,7 +530,7 @@ class DisableRestartPolicy:
 
 @dataclass(frozen=True)
 class RemoveContainer:
-    """End a container of the System Engine, and remove it; one that is gone already is fine."""
+    """Stop and remove a container of the System Engine; one that is gone already is fine."""
 
     name: str
 
@@ -539,15 +544,16 @@ class RemoveContainer:
 def check_still_held(session: str, host: Host) -> None:
     """Renew a lock's session in Consul before a change that needs it; "" stands for no lock.
 
-    Raises HostError when the session is over, for then another node may hold the lock.
+    Raises HostError if the session has expired, because another node may then hold the lock.
     """
     if session and not host.consul.renew_session(session):
         raise HostError("keep", f"session {session}", "it has expired; another node may go on")
 
 
 def feed_watchdog(host: Host) -> Callable[[], None]:
-    """What adapters call as long as data keeps coming, for that may take minutes.
+    """Return a callback that feeds the watchdog, for transfers that may take minutes.
 
-    systemd restarts the agent when its watchdog was not fed for 60 s (`WatchdogSec=`).
+    Adapters call it as long as data keeps coming. systemd restarts the agent when its watchdog has
+    not been fed for 60 s (`WatchdogSec=`).
     """
     return lambda: host.systemd.notify(WATCHDOG="1")

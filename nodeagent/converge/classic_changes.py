@@ -12,9 +12,9 @@ from nodeagent.machine.protocols import Host
 
 @dataclass(frozen=True)
 class IntroduceEngine:
-    """Have this node's Engine and others of a classic Swarm know each other.
+    """Make this node's Engine and other Engines of a classic Swarm known to each other.
 
-    Those that do not answer are left out: one that starts later is introduced by its own node.
+    Those that do not answer are skipped: one that starts later is introduced by its own node.
     """
 
     address: str

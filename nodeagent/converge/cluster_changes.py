@@ -1,13 +1,13 @@
-"""The changes that a plan can ask for in the cluster: its keys, its Consul and its Swarm.
+"""The changes that a plan can ask for in the cluster: to its secrets, its Consul and its Swarm.
 
-They are records as those in `changes.py`, which says what holds for all of them. In addition:
+They are records like those in `changes.py`, which says what holds for all changes. In addition:
 
 - Several nodes may decide on the same change at the same time. So a key in Consul is written by
-  compare-and-set: `seen_index` is the key's ModifyIndex when it was read (0: it was not there), and
-  if somebody else has written it since, nothing happens. The next round looks again.
+  compare-and-set: `seen_index` is the key's ModifyIndex when it was read (0: it did not exist). If
+  somebody else has written the key since, nothing happens, and the next round reads it again.
 - What only one node at a time may do happens under a lock in Consul. `session` holds the lock, and
-  the change fails if it has ended.
-- `reason` is for people; where a change has no other words, it is the whole sentence.
+  the change fails if it has expired.
+- `reason` is for people. If a change has no text of its own, it is the whole message.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents made
 
 @dataclass(frozen=True)
 class IssueCertificate:
-    """Make this server a new key and certificate, signed by one of the cluster's CAs.
+    """Create a new key and certificate for this server, signed by one of the cluster's CAs.
 
-    Only servers can: they have the seed from which the CA's key derives.
+    Only servers can do so: they have the seed from which the CA's key is derived.
     """
 
     leaves_daemons_alone: ClassVar[bool] = True
@@ -54,8 +54,8 @@ class IssueCertificate:
     addresses: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        place = f" at {self.addresses[0]}" if self.addresses else ""
-        return f"issue a certificate for {self.names[-1]}{place}: {self.reason}"
+        at_address = f" at {self.addresses[0]}" if self.addresses else ""
+        return f"issue a certificate for {self.names[-1]}{at_address}: {self.reason}"
 
     def apply(self, host: Host) -> None:
         certificate_and_key = host.pki.issue(
@@ -72,9 +72,9 @@ class IssueCertificate:
 
 @dataclass(frozen=True)
 class MakeNodeToken:
-    """Make up this node's own tokens for Consul, or one more for a new generation of them.
+    """Generate this node's own ACL tokens, or one more for a new generation of tokens.
 
-    The servers admit such a token later, when the node asks them to.
+    The servers create such a token in Consul later, at the node's request.
     """
 
     leaves_daemons_alone: ClassVar[bool] = True
@@ -105,7 +105,7 @@ class MakeNodeToken:
 
 @dataclass(frozen=True)
 class AskServers:
-    """Put a worker's request where servers see it, with a secret that is sealed for them alone."""
+    """Write a worker's request to Consul, with a secret that only servers can decrypt."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -128,7 +128,7 @@ class AskServers:
 
 @dataclass(frozen=True)
 class MakeKey:
-    """Make this worker's Engine a new key, and keep it with the request that a CA sign it."""
+    """Create a new key for this worker's Engine, and store it with its signing request."""
 
     path: Path
     name: str  # the node's
@@ -145,12 +145,12 @@ class MakeKey:
 
 @dataclass(frozen=True)
 class SignCertificate:
-    """Answer a worker's request with a certificate for its Engine's port, good for nobody else's.
+    """Answer a worker's request with a certificate that is valid only for its Engine's port.
 
-    The step `signing` has checked before that the node is a member with the address it asks for.
+    The step `signing` has already checked that the node is a member with the requested address.
     """
 
-    key: str  # where the request stands, and the answer will
+    key: str  # of the request in Consul; the answer is written to it, too
     request: EngineRequest = field(repr=False)
     name: str  # the worker's
     seed: Secret  # of the CA
@@ -182,7 +182,7 @@ class SignCertificate:
 
 @dataclass(frozen=True)
 class PublishWorkerSecrets:
-    """Put what workers need of the servers' secrets where workers can read it."""
+    """Write the workers' part of the secrets to a key in Consul that workers can read."""
 
     key: str
     secrets: ServerSecrets = field(repr=False)
@@ -201,7 +201,7 @@ class PublishWorkerSecrets:
 
 @dataclass(frozen=True)
 class ReduceSecrets:
-    """Keep of a server's secrets only what workers have, when it becomes one."""
+    """Reduce a server's secrets to those of a worker, when it becomes one."""
 
     path: Path
     secrets: ServerSecrets = field(repr=False)
@@ -217,12 +217,12 @@ class ReduceSecrets:
         host.files.write(self.path, text, 0o600)
 
 
-# Consul: access, keys and locks
+# Consul: ACLs, keys and locks
 
 
 @dataclass(frozen=True)
 class ReloadConsul:
-    """Have Consul read its files again; a new token of the agent counts at once."""
+    """Have Consul reload its configuration; a new agent token takes effect at once."""
 
     def __str__(self) -> str:
         return "have Consul read its keys and certificates again"
@@ -233,7 +233,7 @@ class ReloadConsul:
 
 @dataclass(frozen=True)
 class PutPolicy:
-    """Make an access policy in Consul, or change the one of its name."""
+    """Create an ACL policy in Consul, or update the one with its name."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -248,7 +248,7 @@ class PutPolicy:
 
 @dataclass(frozen=True)
 class PutToken:
-    """Make a token in Consul, or change the one with its accessor."""
+    """Create an ACL token in Consul, or update the one with its accessor."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
@@ -277,7 +277,7 @@ class DeleteToken:
 
 @dataclass(frozen=True)
 class DeletePolicy:
-    """Delete an access policy from Consul; one that is gone already is fine."""
+    """Delete an ACL policy from Consul; one that is gone already is fine."""
 
     name: str
 
@@ -290,7 +290,7 @@ class DeletePolicy:
 
 @dataclass(frozen=True)
 class DeleteKeys:
-    """Delete keys from Consul's KV, whoever has written them since."""
+    """Delete keys from Consul's KV store unconditionally, without compare-and-set."""
 
     keys: tuple[str, ...]
     reason: str
@@ -316,7 +316,7 @@ class DeleteKeys:
 
 @dataclass(frozen=True)
 class RemoveFromConsul:
-    """Have a dead node count as one that left, and take it out of the catalogue."""
+    """Force a dead node to leave Consul's gossip pool, and deregister it from the catalogue."""
 
     node: str
 
@@ -330,11 +330,11 @@ class RemoveFromConsul:
 
 @dataclass(frozen=True)
 class DeregisterFormer:
-    """Take what a machine of the same name registered out of Consul's catalogue.
+    """Deregister an earlier machine with the same name from Consul's catalogue.
 
-    Consul refuses all that the new one registers while the former's node check passes ("Node name
-    … is reserved by node …"), and nothing ends that check when the new one is there before gossip
-    has missed the former.
+    Consul refuses all registrations of the new machine while the earlier one's node check passes
+    ("Node name … is reserved by node …"). That check never fails if the new machine joins before
+    gossip has declared the earlier one failed.
     """
 
     node: str
@@ -348,7 +348,7 @@ class DeregisterFormer:
 
 @dataclass(frozen=True)
 class SetMinQuorum:
-    """Keep Consul's autopilot from taking the vote of dead servers below this number."""
+    """Set autopilot's MinQuorum: it removes no dead server if fewer voters would remain."""
 
     servers: int
 
@@ -369,7 +369,7 @@ class JoinConsul:
         return f"join Consul through {', '.join(self.addresses)}"
 
     def apply(self, host: Host) -> None:
-        _first_that_works(self.addresses, host.consul.join, host)
+        _try_until_success(self.addresses, host.consul.join, host)
 
 
 @dataclass(frozen=True)
@@ -402,9 +402,9 @@ class Deregister:
 
 @dataclass(frozen=True)
 class TakeLock:
-    """Write `value` to `key` under a new session, if the key is still as it was seen.
+    """Acquire the lock on `key` with a new session and write `value`, if the key is unchanged.
 
-    Whether that succeeded, the next round sees by the key's session.
+    The next round sees from the key's session whether that succeeded.
     """
 
     key: str
@@ -430,11 +430,11 @@ class TakeLock:
 
 @dataclass(frozen=True)
 class ReleaseLock:
-    """End the session that holds a lock; the key keeps its value."""
+    """Destroy the session that holds a lock; the key keeps its value."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
-    key: str  # for the sentence
+    key: str  # for the message
     session: str
 
     def __str__(self) -> str:
@@ -449,7 +449,7 @@ class ReleaseLock:
 
 @dataclass(frozen=True)
 class InitSwarm:
-    """Make the cluster's Swarm, with this Engine as its first manager."""
+    """Create the cluster's Swarm, with this Engine as its first manager."""
 
     address: str  # of this machine, which the others reach it at
     cluster: str
@@ -467,7 +467,7 @@ class InitSwarm:
 
 @dataclass(frozen=True)
 class UpdateRecord:
-    """Compare-and-set of one key of the cluster's record."""
+    """Write one of the cluster's keys in Consul by compare-and-set."""
 
     key: str
     value: str = field(repr=False)  # it may have a service's passwords in it
@@ -513,10 +513,10 @@ class PublishSwarm:
 
 @dataclass(frozen=True)
 class JoinSwarm:
-    """Join the Swarm by the first of its managers that lets this node in."""
+    """Join the Swarm through the first of its managers that accepts this node."""
 
     address: str  # of this machine, which the others reach it at
-    managers: tuple[str, ...]  # ip:port of each; tried in turn
+    managers: tuple[str, ...]  # ip:port of each; tried in this order
     role: str  # manager | worker, as the token decides
     token: Secret
     session: str = ""  # of the lock that serialises managers; workers need none
@@ -531,12 +531,12 @@ class JoinSwarm:
             token = self.token.reveal()
             host.engine.swarm_join(self.address, manager, token)
 
-        _first_that_works(self.managers, join, host)
+        _try_until_success(self.managers, join, host)
 
 
 @dataclass(frozen=True)
 class ChangeSwarmNode:
-    """Give a node of the Swarm another role or more labels, or take the work from it."""
+    """Change the role or the availability of a Swarm node, or add labels to it."""
 
     node_id: str
     reason: str
@@ -558,10 +558,10 @@ class ChangeSwarmNode:
 
 @dataclass(frozen=True)
 class RemoveSwarmNode:
-    """Take an entry off the Swarm's list; the Swarm refuses that for a manager."""
+    """Remove a node from the Swarm, like `docker node rm`; the Swarm refuses that for a manager."""
 
     node_id: str
-    node: str  # its name, for the sentence
+    node: str  # its name, for the message
 
     def __str__(self) -> str:
         return f"remove {self.node} from the Swarm's list (its entry {self.node_id})"
@@ -572,7 +572,7 @@ class RemoveSwarmNode:
 
 @dataclass(frozen=True)
 class LeaveSwarm:
-    """Leave the Swarm, also as its last manager: what the Swarm knew is lost then."""
+    """Leave the Swarm, even as its last manager, in which case the Swarm's state is lost."""
 
     reason: str
     session: str = ""  # of the lock that serialises managers; workers need none
@@ -601,8 +601,8 @@ def _compare_and_set(host: Host, key: str, value: str, seen_index: int) -> None:
     host.consul.transact(Op("cas", key, value, index=seen_index))
 
 
-def _first_that_works(targets: Sequence[str], act: Callable[[str], None], host: Host) -> None:
-    """Do `act` on each target in turn until one works. Raises the last HostError if none does."""
+def _try_until_success(targets: Sequence[str], act: Callable[[str], None], host: Host) -> None:
+    """Call `act` for one target after another until it succeeds; else raise the last HostError."""
     for position, target in enumerate(targets, start=1):
         host.systemd.notify(WATCHDOG="1")  # each may take until its time-out
         try:

@@ -1,8 +1,10 @@
-"""The changes by which systemd gets to run the Consul of an image: see steps/consul/consul_runtime.py."""
+"""The changes that let systemd run Consul's binary from its image, without a container.
+
+steps/consul/consul_runtime.py decides when that is done.
+"""
 
 from __future__ import annotations
 
-import json
 import logging
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,20 +12,29 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import WriteFile, feed_watchdog
 from nodeagent.errors import HostError
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.machine.protocols import Host
 
 log = logging.getLogger(__name__)
 
-# Stands in place of an image's id in CONSUL_BINARY_OF where its program runs in the image alone.
+# Written to paths.CONSUL_BINARY_OF in place of the image's id, if the binary runs only inside its
+# image.
 NEEDS_ITS_IMAGE = "needs-its-image"
-# Where a program is tried before it takes the place of the present one, under the same name.
-_ON_TRIAL = paths.CONSUL_BINARY.parent / "new" / paths.CONSUL_BINARY.name
+# Where a new binary is tested, under the same file name, before it replaces the present one.
+_CANDIDATE_BINARY = paths.CONSUL_BINARY.parent / "new" / paths.CONSUL_BINARY.name
+
+
+@dataclass(frozen=True)
+class _ArchiveRecord:
+    """The contents of paths.CONSUL_ARCHIVE: which archive has which image of Consul."""
+
+    image: str
+    sha256: str
 
 
 @dataclass(frozen=True)
 class PullArchive:
-    """Get an image from its registry as a file, and record which it is."""
+    """Pull an image from its registry into an archive, and record that archive."""
 
     image: str
 
@@ -37,7 +48,7 @@ class PullArchive:
 
 
 def keep_archive(host: Host, image: str, file: Path) -> str:
-    """Move an image's file to where the servers give it to new machines; return its digest."""
+    """Move an image archive to where the artifact server finds it; return its SHA-256."""
     digest = host.web.digest(str(file))
     host.files.remove(paths.IMAGES / digest)
     host.files.move(file, paths.IMAGES / digest)
@@ -46,7 +57,7 @@ def keep_archive(host: Host, image: str, file: Path) -> str:
 
 
 def _record_archive(host: Host, image: str, digest: str) -> None:
-    """Note which file has Consul's image, and remove the one that had it before."""
+    """Record which archive has Consul's image, and remove the previous archive."""
     _, old_digest = recorded_archive(host)
     if old_digest not in ("", digest):
         host.files.remove(paths.IMAGES / old_digest)
@@ -54,24 +65,20 @@ def _record_archive(host: Host, image: str, digest: str) -> None:
 
 
 def archive_record(image: str, digest: str) -> WriteFile:
-    """Return the change that notes it."""
-    text = json.dumps({"image": image, "sha256": digest}) + "\n"
+    """Return the change that records which archive has Consul's image."""
+    text = records.dump(_ArchiveRecord(image, digest)) + "\n"
     return WriteFile(paths.CONSUL_ARCHIVE, text, 0o600)
 
 
 def recorded_archive(host: Host) -> tuple[str, str]:
-    """Of which image this node has made or pulled a file, and its digest; both "" if of none."""
-    text = host.files.read(paths.CONSUL_ARCHIVE)
-    try:
-        record = json_text.parse(text or "{}")
-        return str(record["image"]), str(record["sha256"])
-    except (ValueError, KeyError, TypeError):
-        return "", ""
+    """Return the image and the SHA-256 of this node's archive; both are "" if it has none."""
+    record = records.parse(_ArchiveRecord, host.files.read(paths.CONSUL_ARCHIVE))
+    return (record.image, record.sha256) if record else ("", "")
 
 
 @dataclass(frozen=True)
 class TakeProgram:
-    """Put an image's Consul where systemd runs it, if it runs without the rest of the image."""
+    """Extract Consul's binary from an image and install it, if it runs outside the image."""
 
     archive: Path  # named after its digest
     image: str
@@ -80,26 +87,26 @@ class TakeProgram:
         return "take Consul's program out of its image"
 
     def apply(self, host: Host) -> None:
-        image_id = host.images.unpack_program(self.archive, self.image, _ON_TRIAL)
+        image_id = host.images.unpack_program(self.archive, self.image, _CANDIDATE_BINARY)
         try:
-            host.systemd.execute(str(_ON_TRIAL), "version")
+            host.systemd.execute(str(_CANDIDATE_BINARY), "version")
         except HostError as error:
             cause = error.__cause__
-            if cause is not None and not isinstance(cause, OSError):  # it gave no answer in time
+            if cause is not None and not isinstance(cause, OSError):  # it timed out
                 raise
             log.warning("Consul runs in the System Engine: %s", error)
             image_id = NEEDS_ITS_IMAGE
         else:
-            host.systemd.execute("mv", "-f", str(_ON_TRIAL), str(paths.CONSUL_BINARY))
+            host.systemd.execute("mv", "-f", str(_CANDIDATE_BINARY), str(paths.CONSUL_BINARY))
         _record_archive(host, self.image, self.archive.name)
         host.files.write(paths.CONSUL_BINARY_OF, f"{self.image} {image_id}", 0o600)
 
 
 @dataclass(frozen=True)
 class LeaveSystemEngine:
-    """Have systemd run Consul from the next boot on; until then it stays where it is.
+    """Have systemd run Consul from the next boot on; until then it stays in the System Engine.
 
-    Where that fails, it is tried again after that boot: a node is as well off in either way.
+    If that fails, it is tried again after that boot: the node works equally well either way.
     """
 
     image: str
@@ -124,5 +131,5 @@ class LeaveSystemEngine:
 
 
 def needs_its_image(host: Host, image: str) -> bool:
-    """Whether the image's program was tried, and does not run by itself."""
+    """Whether the image's binary was tested, and does not run outside the image."""
     return host.files.read(paths.CONSUL_BINARY_OF) == f"{image} {NEEDS_ITS_IMAGE}"

@@ -1,12 +1,12 @@
-"""One cycle: every step is asked what is to be done, and its changes are made.
+"""Runs one cycle: each step makes its plan, and the plan's changes are applied.
 
-`run_cycle` goes through the steps in order. It asks each one for its plan, makes the changes in it
-and asks again, until the step is done, waits, is blocked or fails. Steps that require this one are
-held unless it is done; the others go on. The result is a `Cycle`, whose `sentence` is the line that
-`status` and the log show for the whole node.
+`run_cycle` goes through the steps in order. It gets a step's plan, applies the changes in it, and
+repeats that until the step is done, waits, is blocked or fails. Steps that require this one are
+held unless it is done; the others continue. The result is a `Cycle`, whose `message` is the line
+that `status` and the log show for the whole node.
 
 Nothing here waits or keeps state between cycles: `agent/main_loop.py` decides when to run the next
-one. `preview` answers for `plan` what a cycle would do, and `undo_steps` undoes the steps for
+one. `preview` finds out for `plan` what a cycle would do, and `undo_steps` reverts the steps for
 `reset`.
 """
 
@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from nodeagent.converge.changes import Change, is_marker, leaves_daemons_alone, subject_of
+from nodeagent.converge.changes import Change, changed_path, is_marker, leaves_daemons_alone
 from nodeagent.converge.plan import AnyStep, Plan
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import HostError, without_tokens
@@ -32,8 +32,9 @@ log = logging.getLogger(__name__)
 
 # A step that still finds something to change after so many rounds is changing it back and forth.
 MAX_ROUNDS = 25
-# Of the words of a bug, and of any sentence: they may quote what others have written.
-MAX_CHARACTERS = 200
+# Limits in characters, for the text of an unexpected exception and for any message. Both may quote
+# what others have written.
+MAX_BUG_TEXT_LENGTH = 200
 MAX_MESSAGE_LENGTH = 2000
 
 State = Literal[
@@ -46,25 +47,25 @@ State = Literal[
     "due",  # the node is paused, and something would be changed
 ]
 
-# Which step's sentence stands for the whole node.
+# The message of the first step in the worst state stands for the whole node.
 _WORST_FIRST: tuple[State, ...] = ("blocked", "failing", "due", "waiting", "changing")
 
 
 @dataclass(frozen=True)
 class StepResult:
-    """How one step stands."""
+    """The state of one step, with its message."""
 
     name: str
     state: State
     message: str  # what was done, what is waited for, what failed: it goes with the state
     fix: str = ""  # what the operator can do about a blocked step
     changes: int = 0  # made in this cycle
-    is_pending: bool = False  # done, and to be looked at soon again
+    is_pending: bool = False  # done, but to be run again soon
     notice: str = ""  # done, and shown in the status line of the whole node
     detail: str = ""  # done: the end of the message that `code` stands for
     code: ReasonCode = ""
     subject: str = ""  # due: the file or the unit's file that the first change concerns
-    is_in_status_line: bool = False  # done: the message is, too
+    is_in_status_line: bool = False  # done: the status line of the node includes the message
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "message", single_line(self.message))
@@ -72,7 +73,7 @@ class StepResult:
         object.__setattr__(self, "notice", single_line(self.notice))
 
     def as_json(self) -> JsonObject:
-        """Return what `diagnose` is told of the step: see StepRow in diagnose/facts/steps.py."""
+        """Return the result as `diagnose` gets it: see StepRow in diagnose/facts/steps.py."""
         return {
             "name": self.name,
             "state": self.state,
@@ -85,16 +86,16 @@ class StepResult:
         }
 
 
-def single_line(sentence: str) -> str:
-    """Return a sentence as the log and `status` can take it, whatever it quotes."""
-    if len(sentence) > MAX_MESSAGE_LENGTH:
-        sentence = f"{sentence[:MAX_MESSAGE_LENGTH]}…"
-    return one_line(" ".join(sentence.splitlines()))
+def single_line(message: str) -> str:
+    """Return a message as one printable line of limited length, whatever it quotes."""
+    if len(message) > MAX_MESSAGE_LENGTH:
+        message = f"{message[:MAX_MESSAGE_LENGTH]}…"
+    return one_line(" ".join(message.splitlines()))
 
 
 @dataclass(frozen=True)
 class Cycle:
-    """How all steps stand after one cycle."""
+    """The results of all steps after one cycle."""
 
     results: tuple[StepResult, ...]
     paused: str = ""  # since when, by whom and why nothing is changed here; "": it is not paused
@@ -106,7 +107,7 @@ class Cycle:
 
     @property
     def is_pending(self) -> bool:
-        """Whether something is to be looked at soon again."""
+        """Whether the next cycle should follow soon."""
         return not self.is_ready or any(result.is_pending for result in self.results)
 
     @property
@@ -120,15 +121,15 @@ class Cycle:
 
     @property
     def message(self) -> str:
-        """The one line that says how this node stands: what blocks it, or what it waits for."""
+        """The node's status in one line: what blocks it, or what it waits for."""
         return self._describe(with_error=True)
 
     @property
     def stable_message(self) -> str:
         """The message without an error's text, which may differ each time that it occurs.
 
-        It stays the same as long as the node gets no further, so the loop logs it once and can
-        tell for how long that has lasted.
+        It stays the same as long as the node makes no progress, so the loop logs it once and can
+        measure how long that has lasted.
         """
         return self._describe(with_error=False)
 
@@ -159,33 +160,31 @@ class Cycle:
         return None
 
     def state_of(self, step: AnyStep) -> State:
-        """Return how a step stands; `held` if it was not in this cycle."""
+        """Return a step's state; `held` if it was not in this cycle."""
         return next((each.state for each in self.results if each.name == step.name), "held")
 
 
-Progress = Callable[[StepResult], None]  # is called with each news of a step
-Apply = Callable[
-    [Change, Host], None
-]  # makes a change: `apply_change`, or what a test puts in its place
+Progress = Callable[[StepResult], None]  # is called with each new result of a step
+Apply = Callable[[Change, Host], None]  # makes a change: `apply_change`, or a test's substitute
 
 
 class _ObservedHost:
-    """The host, and a snapshot of it for steps to read.
+    """The host, and a cached view of it for steps to read.
 
-    The snapshot asks systemd, the Engines and Consul each question once, however many steps have
-    it. It is taken again when changes are made.
+    The cache sends each query to systemd, the Engines and Consul only once, however many steps make
+    it. It is dropped when changes are made.
     """
 
     def __init__(self, host: Host) -> None:
         self.host = host  # for changes
         self._machine = cached_host(host)
-        self.snapshot = cached_consul(self._machine)
+        self.cached = cached_consul(self._machine)
 
-    def refresh(self, changes: Iterable[Change]) -> None:
-        """Forget what these changes can make untrue; it is asked when a step next reads it."""
+    def invalidate(self, changes: Iterable[Change]) -> None:
+        """Drop what these changes can make stale; it is queried when a step next reads it."""
         if not all(map(leaves_daemons_alone, changes)):
             self._machine = cached_host(self.host)
-        self.snapshot = cached_consul(self._machine)
+        self.cached = cached_consul(self._machine)
 
 
 def run_cycle(
@@ -197,15 +196,15 @@ def run_cycle(
     known: Mapping[str, StepResult] | None = None,
     paused: str = "",
 ) -> Cycle:
-    """Bring each step as far as it goes now; a step runs when all it requires are done.
+    """Bring each step as far as it goes now; a step runs when all that it requires are done.
 
-    `progress` is called whenever a step's state or sentence may have changed. `apply` makes each
-    change in place of `apply_change`. `known` has the results of steps that were asked a moment ago, and
-    are not asked again. `paused` says since when, by whom and why the node is paused: then nothing
-    is changed, and each step says how it stands and what is due.
+    `progress` is called whenever a step's state or message may have changed. `apply` makes each
+    change in place of `apply_change`. `known` has the results of steps that ran a moment ago, and
+    are skipped. `paused` says since when, by whom and why the node is paused: then nothing is
+    changed, and each step reports its state and what is due.
 
-    An error fails its step and holds those that require it, also one that is a bug: what other
-    nodes write must never end an agent.
+    An error fails its step and holds the steps that require it. That includes a bug, because what
+    other nodes write must never crash an agent.
     """
     results: dict[str, StepResult] = {}
     observed = _ObservedHost(with_markers_in_memory(host) if paused else host)
@@ -233,27 +232,28 @@ def apply_change(change: Change, host: Host) -> None:
 def _run_step(
     step: AnyStep, spec: NodeSpec, observed: _ObservedHost, progress: Progress, apply: Apply | None
 ) -> StepResult:
-    """Make the changes of one step's plans until it asks for none, or only say what is due.
+    """Apply the changes of one step's plans until it asks for none.
 
-    `apply` is None on a paused node. There only notes are taken, and those in memory.
+    `apply` is None on a paused node. Then the result says what is due, and only marker files are
+    written, in memory.
     """
     host = observed.host
     changes_made = 0
     try:
         for _ in range(MAX_ROUNDS):
             host.systemd.notify(WATCHDOG="1")
-            state = step.observe(spec, observed.snapshot)
+            state = step.observe(spec, observed.cached)
             plan = step.diff(spec, state)
             if not plan.changes:
                 result = _result_without_changes(step, plan)
                 return replace(result, changes=changes_made)
-            observed.refresh(plan.changes)  # before they are made, for one of them may fail
+            observed.invalidate(plan.changes)  # before they are made, for one of them may fail
             if apply is None:
                 due_changes = [change for change in plan.changes if not is_marker(change)]
                 if due_changes:
                     return _due_result(step, plan, due_changes)
-                for note in plan.changes:
-                    note.apply(host)
+                for marker_change in plan.changes:
+                    marker_change.apply(host)
                 continue
             for change in plan.changes:
                 progress(StepResult(step.name, "changing", str(change)))
@@ -265,25 +265,27 @@ def _run_step(
         failure = str(error)
     except Exception as error:
         log.debug("a bug in the step %s", step.name, exc_info=True)
-        failure = _words_of_bug(error)
+        failure = _describe_bug(error)
     if not step.is_vital:
         return StepResult(step.name, "done", failure, changes=changes_made, is_pending=True)
     return StepResult(step.name, "failing", failure, changes=changes_made)
 
 
-def _words_of_bug(error: Exception) -> str:
+def _describe_bug(error: Exception) -> str:
     """Return what went wrong and where in the program, in one line."""
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    file = Path(place.filename).name
-    what = without_tokens(f"{type(error).__name__}: {error}")
-    return f"this is a bug in nodeagent, at {file}:{place.lineno}: {what[:MAX_CHARACTERS]}"
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    file = Path(frame.filename).name
+    error_text = without_tokens(f"{type(error).__name__}: {error}")
+    return (
+        f"this is a bug in nodeagent, at {file}:{frame.lineno}: {error_text[:MAX_BUG_TEXT_LENGTH]}"
+    )
 
 
 def _due_result(step: AnyStep, plan: Plan, due_changes: Sequence[Change]) -> StepResult:
-    """Name the first change that is due, and count those that follow."""
+    """Return the result of a step on a paused node: its first change, and how many follow."""
     first, *others = due_changes
     message = f"{first} (and {len(others)} more)" if others else str(first)
-    return StepResult(step.name, "due", message, code=plan.code, subject=subject_of(first))
+    return StepResult(step.name, "due", message, code=plan.code, subject=changed_path(first))
 
 
 def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
@@ -310,7 +312,7 @@ def undo_steps(
     progress: Progress,
     apply: Apply | None = None,
 ) -> Cycle:
-    """Give the machine back what its owner had, last step first, as far as each step can.
+    """Restore the machine's original configuration, last step first, as far as each step can.
 
     Steps without `undo` are left out. Nothing is held: a step that fails stops no other one.
     """
@@ -337,23 +339,23 @@ class Preview:
 def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Preview]:
     """Yield what a cycle would do here now, step by step; changes nothing.
 
-    A step is asked when all that it requires are done: what it would do after their changes cannot
-    be told before they are made.
+    A step is evaluated only if all that it requires are done: what it would do after their changes
+    cannot be known before they are made.
     """
     plans: dict[str, Plan | None] = {}
-    snapshot = cached_consul(cached_host(host))
+    cached = cached_consul(cached_host(host))
     for step in steps:
         plan = None
         failure = ""
         required_plans = [plans[name] for name in step.requires]
         if all(required and required.is_done for required in required_plans):
             try:
-                state = step.observe(spec, snapshot)
+                state = step.observe(spec, cached)
                 plan = step.diff(spec, state)
             except HostError as error:
                 failure = str(error)
             except Exception as error:
                 log.debug("a bug in the step %s", step.name, exc_info=True)
-                failure = _words_of_bug(error)
+                failure = _describe_bug(error)
         plans[step.name] = plan
         yield Preview(step.name, plan, failure)

@@ -19,8 +19,8 @@ from nodeagent.machine.protocols import Host
 class GracePeriod:
     """A marker file as a step has observed it.
 
-    The file holds a time of the monotonic clock and, optionally, what the fault is: `1000.000 web1`.
-    Another fault starts the period again.
+    The file holds a time of the monotonic clock and, optionally, what the fault is:
+    `1000.000 web1`. Another fault starts the period again.
     """
 
     marker: Path

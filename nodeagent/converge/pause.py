@@ -1,35 +1,35 @@
-"""A paused node is left as it is: its agent watches and reports, and changes nothing.
+"""Pausing a node: its agent keeps observing and reporting, and changes nothing.
 
-`nodeagent pause` writes a file that outlasts reboots, and `resume` removes it. Each round of the
-agent reads it; so must every verb that changes the node by itself (`refuse_if_paused`).
+`nodeagent pause` writes a file that survives reboots, and `resume` removes it. Each round of the
+agent reads it, and so must every verb that changes the node by itself (`refuse_if_paused`).
 
-A round holds the lock `paths.LOCK`. After writing the file, `begin` waits until no round is under
-way, so that nothing changes any more once `nodeagent pause` has returned.
+A round holds the lock `paths.LOCK`. After writing the file, `begin` waits until no round is
+running, so that nothing changes any more once `nodeagent pause` has returned.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Annotated
 
 from nodeagent import paths
 from nodeagent.errors import HostError, RefusedError
-from nodeagent.machine import json_text
+from nodeagent.machine import polling, records
 from nodeagent.machine.protocols import Files, Host
 
-ROUND_S = 120.0  # how long a round that has begun is waited for; most take less than a second
+ROUND_TIMEOUT_S = 120.0  # for a running round to end; most take less than a second
 
 
 @dataclass(frozen=True)
 class Pause:
     """Since when, by whom and why a node is paused; `str()` says all three."""
 
-    since: float  # in s since 1970
+    since: records.Seconds  # in s since 1970
     by: str
-    reason: str
+    reason: Annotated[str, records.Key("why")]
 
     def __str__(self) -> str:
         since = time.gmtime(self.since)
@@ -39,8 +39,7 @@ class Pause:
 
     def dump(self) -> str:
         """Return what the file holds."""
-        data = {"since": self.since, "by": self.by, "why": self.reason}
-        return json.dumps(data) + "\n"
+        return records.dump(self) + "\n"
 
 
 def read(files: Files) -> Pause | None:
@@ -48,15 +47,8 @@ def read(files: Files) -> Pause | None:
     text = files.read(paths.PAUSED)
     if text is None:
         return None
-    try:
-        data = json_text.parse(text)
-        return Pause(
-            since=json_text.time_of(data["since"]),
-            by=str(data["by"]),
-            reason=str(data["why"]),
-        )
-    except (ValueError, KeyError, TypeError):
-        return Pause(0.0, "an unknown user", f"{paths.PAUSED} cannot be read")
+    pause = records.parse(Pause, text)
+    return pause or Pause(0.0, "an unknown user", f"{paths.PAUSED} cannot be read")
 
 
 def describe(files: Files) -> str:
@@ -85,15 +77,9 @@ def between_rounds(host: Host) -> Iterator[None]:
 
     Raises HostError when a round that is under way has not ended after two minutes.
     """
-    deadline = host.clock.monotonic() + ROUND_S
-    while True:
-        with host.files.try_lock(paths.LOCK) as is_ours:
-            if is_ours:
-                yield
-                return
-        if host.clock.monotonic() >= deadline:
-            raise HostError("wait for", "the agent", "its round has not ended in two minutes")
-        host.clock.wait(0.1)
+    error = HostError("wait for", "the agent", "its round has not ended in two minutes")
+    with polling.file_lock(host, paths.LOCK, timeout_s=ROUND_TIMEOUT_S, on_timeout=error):
+        yield
 
 
 def refuse_if_paused(files: Files) -> None:

@@ -1,4 +1,4 @@
-"""Remembers that files have changed and a daemon has yet to read them.
+"""Records that files have changed and a daemon has yet to read them.
 
 The agent can be killed between writing a file and the reload or restart that makes it take effect.
 In the next round the file would look right, and nothing would be reloaded. So a marker file below

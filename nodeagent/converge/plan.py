@@ -1,8 +1,8 @@
 """What a step is, and the plan that it answers with.
 
 A step compares one part of the machine with the spec: `observe` reads the present state, and `diff`
-turns it into a `Plan`. `converge/cycle.py` applies the plan's changes and asks the step again, until
-it answers `done`. Write plans with the four functions here:
+turns it into a `Plan`. `converge/cycle.py` applies the plan's changes and asks the step again,
+until it answers `done`. Write plans with the four functions here:
 
     return change(WriteFile(path, text, 0o644))           # something is to be changed
     return wait("a leader in Consul")                     # somebody else has to act first

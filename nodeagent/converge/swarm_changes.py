@@ -1,6 +1,7 @@
-"""Changes of a native Swarm's services and nodes; `changes.py` says what holds for all changes.
+"""Changes to a native Swarm's services and nodes; `changes.py` says what holds for all changes.
 
-Each names what was seen, and does nothing where somebody else has changed that since.
+Each has the version that was observed, and does nothing if somebody else has changed the object
+since.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class UpdateService:
     service: SwarmService
     spec: JsonObject | None = field(repr=False)
     reason: str
-    refusal_key: str  # in Consul's KV, for the service's version and the Swarm's words
+    refusal_key: str  # in Consul's KV, for the service's version and the Swarm's error
 
     def __str__(self) -> str:
         return self.reason
@@ -41,7 +42,7 @@ class UpdateService:
 
 @dataclass(frozen=True)
 class SetSwarmNode:
-    """Give a node its availability and all its labels in one go."""
+    """Set a node's availability and all its labels in one update."""
 
     node: SwarmNode
     availability: str

@@ -1,4 +1,4 @@
-"""What a copied disk brought along is put aside at boot, before anything starts with it."""
+"""What a copied disk brought along is quarantined at boot, before anything starts with it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ BASE = BootState(
 )
 AWAY = replace(BASE, machine=replace(MACHINE, address="10.10.0.33"))
 COPY = replace(BASE, machine=replace(MACHINE, instance="3164499"))
-ASIDE = [
+QUARANTINED = [
     "do move /var/lib/nodeagent/consul/config to /var/lib/nodeagent/aside/1/consul/config",
     "do move /var/lib/nodeagent/consul/data to /var/lib/nodeagent/aside/1/consul/data",
     "do move /var/lib/nodeagent/identity.json to /var/lib/nodeagent/aside/1/i",
@@ -47,10 +47,10 @@ def recorded(state: BootState, text: str | None) -> BootState:
     ("state", "plan"),
     [
         pytest.param(BASE, RIGHT, id="nothing-new"),
-        pytest.param(COPY, ASIDE, id="copied"),
+        pytest.param(COPY, QUARANTINED, id="copied"),
         pytest.param(
             replace(COPY, machine=replace(COPY.machine, address="", address_problem="it has none")),
-            ASIDE,
+            QUARANTINED,
             id="copied-and-without-an-address-yet",
         ),
         pytest.param(
@@ -69,7 +69,7 @@ def recorded(state: BootState, text: str | None) -> BootState:
         pytest.param(
             replace(AWAY, swarm=STATE.replace("0.21:", "0.33:")),
             ["done the Engine's Swarm does not name 10.10.0.21"],
-            id="moved-and-told",
+            id="moved-and-updated",
         ),
         pytest.param(
             replace(AWAY, machine=replace(AWAY.machine, address="")), RIGHT, id="no-address-at-all"

@@ -46,12 +46,12 @@ def written(machine: Machine) -> Machine:
     host = machine.host
     file = status.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
     boot = timeline.Timeline(host, "key")
-    boot.begin()
+    boot.begin_round()
     for result in READY.results:
         file.update(result)
-        boot.note(result)
+        boot.record_step(result)
     file.settle(READY)
-    boot.settle(READY)
+    boot.end_round(READY)
     pause.begin(host, "alice", "slow disks")
     return machine
 

@@ -1,4 +1,4 @@
-"""The loop: what it tells systemd and when, how long it sleeps, what a wrong spec does to it."""
+"""The loop: what it reports to systemd, how long it sleeps, and what a wrong spec does to it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent import timeline
 from nodeagent.agent.main_loop import (
-    FEED_S,
+    BACKOFF_FACTOR,
     LONGEST_S,
-    RESUMED_S,
+    MIN_RETRY_S,
+    RESUME_POLL_S,
     SETTLED_S,
-    SHARE,
-    SHORTEST_S,
     STUCK_S,
+    WATCHDOG_INTERVAL_S,
     Loop,
 )
 from nodeagent.agent.status import StatusFile
@@ -49,7 +49,7 @@ WATCHDOG_S = 60  # WatchdogSec= of nodeagent.service
 
 
 class TimedSystemd(FakeSystemd):
-    """Remembers when it was told what."""
+    """Records each notification with its time."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__(machine)
@@ -65,8 +65,8 @@ class TimedSystemd(FakeSystemd):
         return [t for t, values in self.timed if "WATCHDOG" in values]
 
 
-class NotingClock(FakeClock):
-    """Remembers each wait; `events` is how many of the next ones an event ends at once."""
+class RecordingClock(FakeClock):
+    """Records each wait; `events` is how many of the next ones an event ends at once."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,7 +88,7 @@ class Rig:
 
     machine: Machine
     systemd: TimedSystemd
-    clock: NotingClock
+    clock: RecordingClock
     loop: Loop
     spec_path: Path
     cycles: int = 0
@@ -111,7 +111,7 @@ Build = Callable[..., Rig]
 def rig(tmp_path: Path) -> Build:
     def build(*steps: AnyStep) -> Rig:
         machine = World().machine(make_spec(servers=1, join="[]"), "10.10.0.11")
-        machine.clock = clock = NotingClock()
+        machine.clock = clock = RecordingClock()
         machine.systemd = systemd = TimedSystemd(machine)
         machine.host = replace(machine.host, systemd=systemd, clock=clock)
         spec_path = tmp_path / "node.yaml"
@@ -136,7 +136,7 @@ def test_a_node_becomes_ready_and_says_so(rig: Build) -> None:
     assert agent.status()["state"] == "ready"
 
 
-def test_what_a_boot_takes_is_noted_and_told_to_the_cluster(rig: Build) -> None:
+def test_what_a_boot_takes_is_recorded_and_published_to_the_cluster(rig: Build) -> None:
     agent = rig(*STEPS)
     machine = agent.machine
     key = "nodeagent/demo/nodes/server11/timeline"
@@ -148,7 +148,7 @@ def test_what_a_boot_takes_is_noted_and_told_to_the_cluster(rig: Build) -> None:
     assert published_boot.ready_s == boot.ready_s is not None
 
 
-def test_ready_is_told_before_the_first_cycle_and_once(rig: Build) -> None:
+def test_ready_is_notified_before_the_first_cycle_and_once(rig: Build) -> None:
     states: list[tuple[int, object]] = []
 
     def observe(_spec: NodeSpec, _host: Host) -> None:
@@ -171,8 +171,8 @@ def test_status_names_each_change_while_it_is_made(rig: Build) -> None:
 
 @pytest.mark.parametrize(
     "plan",
-    [done("fine"), wait("others"), block("no", fix="mend")],
-    ids=["settled", "wait", "block"],
+    [done("fine"), wait("others"), block("no", fix="repair")],
+    ids=["idle", "wait", "block"],
 )
 def test_the_watchdog_is_fed_all_the_time_the_loop_lives(rig: Build, plan: Plan) -> None:
     agent = rig(fixed(plan))
@@ -208,7 +208,7 @@ def test_a_change_that_hangs_is_not_fed(rig: Build) -> None:
         def apply(self, host: Host) -> None:
             assert isinstance(host.systemd, TimedSystemd)
             fed = len(host.systemd.fed())
-            assert isinstance(host.clock, NotingClock)
+            assert isinstance(host.clock, RecordingClock)
             host.clock.t += 10 * WATCHDOG_S
             assert len(host.systemd.fed()) == fed
             raise HostError("hang", "for", "ever")
@@ -234,7 +234,7 @@ def test_a_spec_wrong_at_the_start_is_raised_before_ready(rig: Build) -> None:
         pytest.param(lambda path: path.unlink(), id="removed"),
     ],
 )
-def test_a_spec_turning_wrong_blocks_changes_nothing_and_ends_when_mended(
+def test_a_spec_turning_wrong_blocks_changes_nothing_and_ends_when_fixed(
     rig: Build, break_it: Callable[[Path], object]
 ) -> None:
     agent = rig(*STEPS)
@@ -313,7 +313,7 @@ def test_a_status_file_that_cannot_be_written_stops_nothing(
         assert agent.run(2).is_ready
     agent.loop.status.files = agent.machine.files
     agent.run(agent.cycles + 1)
-    assert agent.status()["state"] == "ready", "written once it can be, without further news"
+    assert agent.status()["state"] == "ready", "written once it can be, without a further change"
     assert "could not write /run/nodeagent/status.json: No space left on device" in caplog.text
 
 
@@ -345,18 +345,20 @@ def test_the_pause_is_a_twentieth_of_the_wait_between_its_bounds(rig: Build) -> 
     agent = rig(fixed(wait("others")))
     agent.run(300)
     for lasted, slept in pauses(agent):
-        assert slept == pytest.approx(min(max(SHORTEST_S, SHARE * lasted), LONGEST_S)), lasted
-    assert agent.clock.waits[0] == pytest.approx(SHORTEST_S)
+        assert slept == pytest.approx(min(max(MIN_RETRY_S, BACKOFF_FACTOR * lasted), LONGEST_S)), (
+            lasted
+        )
+    assert agent.clock.waits[0] == pytest.approx(MIN_RETRY_S)
     assert agent.clock.waits[-1] == LONGEST_S
 
 
-def test_news_make_the_pause_short_again(rig: Build) -> None:
-    news = iter(["old"] * 150 + ["new"] * 50)
-    step = Step("first", (), lambda _spec, _host: next(news), lambda _spec, state: wait(state))
+def test_a_new_message_makes_the_pause_short_again(rig: Build) -> None:
+    messages = iter(["old"] * 150 + ["new"] * 50)
+    step = Step("first", (), lambda _spec, _host: next(messages), lambda _spec, state: wait(state))
     agent = rig(step)
     agent.run(160)
     assert agent.clock.waits[148] > 1
-    assert agent.clock.waits[150] == pytest.approx(SHORTEST_S)
+    assert agent.clock.waits[150] == pytest.approx(MIN_RETRY_S)
 
 
 def test_changes_that_never_help_do_not_keep_the_pause_short(rig: Build) -> None:
@@ -389,21 +391,21 @@ def test_the_same_failure_is_one_log_line_and_one_wait(
     assert agent.clock.waits[-1] == LONGEST_S
 
 
-def test_a_settled_node_sleeps_long(rig: Build) -> None:
+def test_a_ready_node_sleeps_long(rig: Build) -> None:
     agent = rig(fixed(done("fine")))
     agent.run(3)
     assert sum(agent.clock.waits) == pytest.approx(2 * SETTLED_S)
 
 
-@pytest.mark.parametrize("trouble", ["no leader", "hung"])
-def test_a_settled_node_notices_soon_that_consul_is_led_no_more(rig: Build, trouble: str) -> None:
+@pytest.mark.parametrize("fault", ["no leader", "hung"])
+def test_a_ready_node_notices_soon_that_consul_is_led_no_more(rig: Build, fault: str) -> None:
     agent = rig(*STEPS)
     assert agent.run(2).is_ready
     began, machine = agent.clock.t, agent.machine
 
     def once() -> None:
         agent.clock.on_wait = lambda: None
-        if trouble == "hung":
+        if fault == "hung":
             machine.hung_programs.add("Consul")
         else:
             machine.systemd.stop(paths.CONSUL_UNIT)
@@ -411,7 +413,7 @@ def test_a_settled_node_notices_soon_that_consul_is_led_no_more(rig: Build, trou
     agent.clock.on_wait = once
     agent.run(agent.cycles + 2)
     assert agent.clock.t - began < SETTLED_S
-    assert sum(agent.clock.waits[-1:]) == FEED_S
+    assert sum(agent.clock.waits[-1:]) == WATCHDOG_INTERVAL_S
 
 
 def test_a_paused_node_goes_on_soon_after_resume(rig: Build) -> None:
@@ -421,7 +423,7 @@ def test_a_paused_node_goes_on_soon_after_resume(rig: Build) -> None:
     agent.clock.on_wait = lambda: files.remove(paths.PAUSED)
     began = agent.clock.t
     assert not agent.run(2).paused
-    assert agent.clock.t - began <= RESUMED_S
+    assert agent.clock.t - began <= RESUME_POLL_S
 
 
 def test_an_event_ends_the_sleep(rig: Build) -> None:
@@ -433,7 +435,7 @@ def test_an_event_ends_the_sleep(rig: Build) -> None:
     assert len(agent.clock.waits) == 3
 
 
-def test_news_after_a_slow_boot_is_followed_at_once(rig: Build) -> None:
+def test_an_event_after_a_slow_boot_is_followed_at_once(rig: Build) -> None:
     def observe(_spec: NodeSpec, _host: Host) -> None:
         agent.clock.t += 0 if agent.cycles else 40  # s that the first round takes
 
@@ -444,32 +446,32 @@ def test_news_after_a_slow_boot_is_followed_at_once(rig: Build) -> None:
     assert agent.clock.t - began == 40
 
 
-def test_news_reaches_a_step_that_is_done_while_another_waits(rig: Build) -> None:
+def test_an_event_reaches_a_step_that_is_done_while_another_waits(rig: Build) -> None:
     rounds = []
     first = Step("first", (), lambda _s, _h: rounds.append(agent.cycles), lambda _s, _o: done("ok"))
     agent = rig(first, fixed(wait("something"), "second"))
     agent.clock.events = 1
     agent.run(3)
-    assert rounds == [0, 1], "the third round follows no news, and takes the step as known"
+    assert rounds == [0, 1], "the third round follows no event, and takes the step as known"
 
 
-def test_news_without_end_leaves_time_for_other_work(
+def test_endless_events_leave_time_for_other_work(
     rig: Build, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A worker's root can change what all servers look at, again and again."""
+    """A worker's root can change what all servers watch, again and again."""
 
     def observe(_spec: NodeSpec, _host: Host) -> None:
         agent.clock.t += 1  # s that a round takes
 
-    def wait_for_news(timeout_s: float) -> bool:
+    def wait_for_event(timeout_s: float) -> bool:
         agent.clock.t += min(timeout_s, 0.1)
         return timeout_s > 0.1
 
     agent = rig(Step("first", (), observe, lambda _spec, _seen: done("fine")))
-    monkeypatch.setattr(agent.clock, "wait", wait_for_news)
+    monkeypatch.setattr(agent.clock, "wait", wait_for_event)
     began = agent.clock.t
     agent.run(10)
-    assert agent.clock.t - began < 10 * 1.2, "news is followed at once"
+    assert agent.clock.t - began < 10 * 1.2, "events are handled at once"
     began = agent.clock.t
     agent.run(110)
     assert agent.clock.t - began > 100 * 2, "but not for ever"
@@ -498,9 +500,9 @@ def test_a_deadline_ends_the_run(rig: Build) -> None:
     assert last.message == "waiting at first: others"
 
 
-def test_one_log_line_for_each_new_sentence(rig: Build, caplog: pytest.LogCaptureFixture) -> None:
-    news = iter(["one", "one", "two", "two", "two"])
-    step = Step("first", (), lambda _spec, _host: next(news), lambda _spec, state: wait(state))
+def test_one_log_line_for_each_new_message(rig: Build, caplog: pytest.LogCaptureFixture) -> None:
+    messages = iter(["one", "one", "two", "two", "two"])
+    step = Step("first", (), lambda _spec, _host: next(messages), lambda _spec, state: wait(state))
     with caplog.at_level(logging.INFO, "nodeagent.agent.main_loop"):
         rig(step).run(5)
     assert caplog.messages == ["waiting at first: one", "waiting at first: two"]
@@ -509,15 +511,15 @@ def test_one_log_line_for_each_new_sentence(rig: Build, caplog: pytest.LogCaptur
 def test_the_nodes_checks_in_consul_follow_the_truth(rig: Build) -> None:
     agent = rig(*STEPS)
     agent.run(2)
-    vouched = agent.machine.consul.vouched
-    assert vouched == {"nodeagent:nodeagent": "passing", "nodeagent:docker-engine": "passing"}
+    ttl_checks = agent.machine.consul.vouched
+    assert ttl_checks == {"nodeagent:nodeagent": "passing", "nodeagent:docker-engine": "passing"}
     agent.machine.files.texts[paths.DAEMON_JSON] = "{"
     assert agent.run(agent.cycles + 1).is_blocked
-    assert vouched == {"nodeagent:nodeagent": "critical", "nodeagent:docker-engine": "critical"}
+    assert ttl_checks == {"nodeagent:nodeagent": "critical", "nodeagent:docker-engine": "critical"}
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
         (
             lambda agent: setattr(agent.machine.files, "free_space_bytes", 1 << 20),
@@ -529,19 +531,19 @@ def test_the_nodes_checks_in_consul_follow_the_truth(rig: Build) -> None:
     ids=["disk", "spec", "address"],
 )
 def test_a_node_that_is_blocked_early_on_says_so_to_consul(
-    rig: Build, change: Callable[[Rig], object], sentence: str
+    rig: Build, change: Callable[[Rig], object], message: str
 ) -> None:
     """Others would read that its agent is silent, and that its last status was: ready."""
     agent = rig(*STEPS)
     agent.run(2)
-    vouched = agent.machine.consul.vouched
-    vouched.clear()
+    ttl_checks = agent.machine.consul.vouched
+    ttl_checks.clear()
     break_later(agent, lambda _: change(agent))
-    assert sentence in agent.run(agent.cycles + 3).message
-    assert vouched == {"nodeagent:nodeagent": "critical", "nodeagent:docker-engine": "passing"}
+    assert message in agent.run(agent.cycles + 3).message
+    assert ttl_checks == {"nodeagent:nodeagent": "critical", "nodeagent:docker-engine": "passing"}
 
 
-def test_a_settled_node_is_vouched_for_before_its_checks_expire(rig: Build) -> None:
+def test_a_ready_node_updates_its_ttl_checks_before_they_expire(rig: Build) -> None:
     agent = rig(*STEPS)
     agent.run(2)
     agent.machine.consul.vouched.clear()
@@ -551,7 +553,7 @@ def test_a_settled_node_is_vouched_for_before_its_checks_expire(rig: Build) -> N
     assert agent.machine.consul.vouched["nodeagent:nodeagent"] == "passing"
 
 
-def test_a_paused_node_whose_consul_is_to_change_is_vouched_for(rig: Build) -> None:
+def test_a_paused_node_whose_consul_is_to_change_updates_its_ttl_checks(rig: Build) -> None:
     agent = rig(*STEPS)
     agent.run(2)
     pause.begin(agent.machine.host, "root", "a look")
@@ -562,7 +564,7 @@ def test_a_paused_node_whose_consul_is_to_change_is_vouched_for(rig: Build) -> N
 
 
 class Watched:
-    """Stands in for what can be watched, and remembers of what it was asked to tell."""
+    """Stands in for what can be watched, and records what it was asked to watch."""
 
     def __init__(self, name: str, asked: set[str]) -> None:
         self.name, self.asked = name, asked

@@ -22,9 +22,9 @@ __all__ = ["rig"]
 parser: Any = importlib.import_module("prometheus_client.parser")
 
 
-def rendered(story: str) -> str:
-    ends = {"consul": NOW} if story == "ready" else {}
-    return metrics.render(ABOUT, status_after(STORIES[story]), ends)
+def rendered(scenario: str) -> str:
+    ends = {"consul": NOW} if scenario == "ready" else {}
+    return metrics.render(ABOUT, status_after(STORIES[scenario]), ends)
 
 
 def samples(text: str) -> dict[tuple[str, ...], float]:
@@ -53,14 +53,14 @@ def test_each_step_is_in_one_state() -> None:
 
 def promtool(text: str) -> tuple[int, str]:
     """What it says of this text."""
-    words = [str(programs.need("promtool", package="prometheus")), "check", "metrics"]
-    result = subprocess.run(words, input=text, capture_output=True, text=True)
+    command = [str(programs.need("promtool", package="prometheus")), "check", "metrics"]
+    result = subprocess.run(command, input=text, capture_output=True, text=True)
     return result.returncode, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_promtool_has_no_objections(story: str) -> None:
-    assert promtool(rendered(story)) == (0, "")
+@pytest.mark.parametrize("scenario", STORIES)
+def test_promtool_has_no_objections(scenario: str) -> None:
+    assert promtool(rendered(scenario)) == (0, "")
 
 
 def test_the_loop_keeps_it_new_where_somebody_reads_it(rig: Build) -> None:

@@ -116,10 +116,12 @@ def status_after(*rounds: Iterable[StepResult], running: bool = True) -> dict[st
     return written
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_status_for_people(story: str) -> None:
-    before = [READY] if story in ("spec-wrong", "locked", "blocked") else []
-    assert_golden(f"status.{story}.txt", status_text(status_after(*before, STORIES[story]), 80))
+@pytest.mark.parametrize("scenario", STORIES)
+def test_status_for_people(scenario: str) -> None:
+    before = [READY] if scenario in ("spec-wrong", "locked", "blocked") else []
+    assert_golden(
+        f"status.{scenario}.txt", status_text(status_after(*before, STORIES[scenario]), 80)
+    )
 
 
 def test_status_of_an_agent_that_is_not_running() -> None:
@@ -145,9 +147,9 @@ def test_status_while_the_first_change_is_made() -> None:
 
 @pytest.mark.parametrize("columns", [50, 60, 80, 100, 132])
 @pytest.mark.parametrize("running", [True, False])
-@pytest.mark.parametrize("story", STORIES)
-def test_no_line_is_wider_than_the_terminal(story: str, running: bool, columns: int) -> None:
-    text = status_text(status_after(READY, STORIES[story], running=running), columns)
+@pytest.mark.parametrize("scenario", STORIES)
+def test_no_line_is_wider_than_the_terminal(scenario: str, running: bool, columns: int) -> None:
+    text = status_text(status_after(READY, STORIES[scenario], running=running), columns)
     assert max(map(len, text.splitlines())) <= columns
     assert text.endswith("\n")
 
@@ -178,11 +180,13 @@ def test_the_time_of_a_step_is_shown_only_while_it_is_done() -> None:
 
 
 @pytest.mark.parametrize("is_there", [True, False], ids=["runs", "another-one-has-begun"])
-@pytest.mark.parametrize("may_look", [True, False], ids=["root", "not-root"])
-def test_a_status_is_worth_something_while_its_writer_runs(may_look: bool, is_there: bool) -> None:
+@pytest.mark.parametrize("may_read_lock", [True, False], ids=["root", "not-root"])
+def test_a_status_is_worth_something_while_its_writer_runs(
+    may_read_lock: bool, is_there: bool
+) -> None:
     class LockedFiles(FakeFiles):
         def is_held(self, path: Path) -> bool:
-            if not may_look:
+            if not may_read_lock:
                 raise HostError("look at", path, "Permission denied")
             return True
 
@@ -211,10 +215,10 @@ def assert_fits(value: object, name: str) -> None:
 
 
 @pytest.mark.parametrize("running", [True, False])
-@pytest.mark.parametrize("story", STORIES)
-def test_status_fits_its_schema(story: str, running: bool) -> None:
-    assert_fits(status_after(STORIES[story], running=running), "status.schema.json")
-    assert_fits(status_after(READY, STORIES[story], running=running), "status.schema.json")
+@pytest.mark.parametrize("scenario", STORIES)
+def test_status_fits_its_schema(scenario: str, running: bool) -> None:
+    assert_fits(status_after(STORIES[scenario], running=running), "status.schema.json")
+    assert_fits(status_after(READY, STORIES[scenario], running=running), "status.schema.json")
 
 
 def test_a_status_that_never_was_fits_its_schema() -> None:
@@ -258,14 +262,14 @@ def prepare(machine: Machine) -> None:
         missing.apply(machine.host)
 
 
-@pytest.mark.parametrize("story", ["fresh", "blocked"])
-def test_plan(story: str) -> None:
-    machine = plans()[story]
+@pytest.mark.parametrize("scenario", ["fresh", "blocked"])
+def test_plan(scenario: str) -> None:
+    machine = plans()[scenario]
     rows = [plan_row(step) for step in preview(machine.spec, machine.host, STEPS)]
     text = plan_text(rows, 80)
-    assert_golden(f"plan.{story}.txt", text)
+    assert_golden(f"plan.{scenario}.txt", text)
     assert max(map(len, text.splitlines())) <= 80
-    assert_golden(f"plan.{story}.json", json.dumps(plan_json(rows), indent=2) + "\n")
+    assert_golden(f"plan.{scenario}.json", json.dumps(plan_json(rows), indent=2) + "\n")
     assert_fits(plan_json(rows), "plan.schema.json")
 
 
@@ -312,7 +316,7 @@ def test_the_schema_of_the_plan_refuses(spoil: dict[str, object]) -> None:
         assert_fits({**plan_json([]), **spoil}, "plan.schema.json")
 
 
-def test_live_progress_is_one_line_for_each_news() -> None:
+def test_live_progress_is_one_line_for_each_change() -> None:
     out = io.StringIO()
     files, clock = FakeFiles(), FakeClock()
     status = StatusFile(files, clock, 1, "server11", NAMES, listener=Lines(out))
@@ -329,7 +333,7 @@ def test_live_progress_is_one_line_for_each_news() -> None:
     ]
 
 
-def test_the_file_is_written_only_for_news() -> None:
+def test_the_file_is_written_only_after_a_change() -> None:
     class Counting(FakeFiles):
         writes = 0
 

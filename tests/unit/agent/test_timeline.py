@@ -1,4 +1,4 @@
-"""Where a boot's time went: what is noted, what is kept, and how it is drawn."""
+"""Where a boot's time went: what is recorded, what is kept, and how it is drawn."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.agent import timeline
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.timeline import KEPT_BOOTS, MAX_PHASES, SENTENCE_LENGTH, Boot, Timeline
+from nodeagent.agent.timeline import MAX_BOOTS, MAX_MESSAGE_LENGTH, MAX_PHASES, Boot, Timeline
 from nodeagent.cli import main
 from nodeagent.commands.timeline_report import svg, text
 from nodeagent.converge.cycle import Cycle, StepResult, run_cycle
@@ -35,7 +35,7 @@ KEY = "nodeagent/demo/nodes/server11/timeline"
 QUORUM = "Consul's quorum: 1 of 3 servers are alive; not seen: 10.10.0.12, 10.10.0.13"
 PLAIN = Paint(is_on=False)
 
-# What the loop notes in a round: each step's results, with the time that each took.
+# What the loop records in a round: each step's results, with the time that each took.
 Round = dict[str, list[tuple[float, str, str]]]
 FIRST: Round = {
     "identity": [(0.1, "changing", "write identity.json"), (0.1, "done", "server11")],
@@ -57,38 +57,38 @@ SECOND: Round = {
 
 
 def start_agent(machine: Machine, boot_id: str, agent_s: float = 8.0) -> Timeline:
-    """Start an agent so long after the machine began this boot; return what it notes."""
+    """Start an agent so long after the machine began this boot; return its timeline."""
     machine.files.texts[paths.BOOT_ID] = f"{boot_id}\n"
     machine.clock.t = agent_s
     return Timeline(machine.host, KEY)
 
 
-def make_round(notes: Timeline, machine: Machine, round_: Round) -> Cycle:
-    notes.begin()
+def make_round(recorder: Timeline, machine: Machine, round_: Round) -> Cycle:
+    recorder.begin_round()
     last = []
     for name, results in round_.items():
-        for took_s, state, sentence in results:
+        for took_s, state, message in results:
             machine.clock.t += took_s
-            result = StepResult(name, state, sentence)  # type: ignore[arg-type] # any word
-            notes.note(result)
+            result = StepResult(name, state, message)  # type: ignore[arg-type] # any word
+            recorder.record_step(result)
         last.append(result)
     cycle = Cycle(tuple(last))
-    notes.settle(cycle)
+    recorder.end_round(cycle)
     return cycle
 
 
 def booted(machine: Machine, boot_id: str = "b1", wait_s: float = 3.0) -> Boot:
-    notes = start_agent(machine, boot_id)
-    make_round(notes, machine, FIRST)
+    recorder = start_agent(machine, boot_id)
+    make_round(recorder, machine, FIRST)
     machine.clock.t += wait_s
-    make_round(notes, machine, SECOND)
+    make_round(recorder, machine, SECOND)
     return timeline.read(machine.files)[-1]
 
 
-# -- what is noted
+# -- what is recorded
 
 
-def test_a_boot_is_told_step_by_step(machine: Machine) -> None:
+def test_a_boot_is_recorded_step_by_step(machine: Machine) -> None:
     boot = booted(machine)
     assert (boot.node, boot.agent_s, boot.ready_s) == ("server11", 8.0, 17.38)
     data = timeline.as_json([boot])
@@ -101,11 +101,11 @@ def test_a_step_that_had_to_wait_for_another_is_there_without_a_time(machine: Ma
     assert timeline.read(machine.files)[0].steps["swarm"] == []
 
 
-def test_a_trouble_with_the_spec_ends_when_it_is_gone(machine: Machine) -> None:
-    notes = start_agent(machine, "b1")
-    make_round(notes, machine, {"spec": [(0.5, "blocked", "node.yaml:2: role")]})
+def test_a_problem_with_the_spec_ends_when_it_is_gone(machine: Machine) -> None:
+    recorder = start_agent(machine, "b1")
+    make_round(recorder, machine, {"spec": [(0.5, "blocked", "node.yaml:2: role")]})
     machine.clock.t += 10
-    make_round(notes, machine, SECOND)
+    make_round(recorder, machine, SECOND)
     (phase,) = timeline.read(machine.files)[0].steps["spec"]
     assert (phase.began_s, phase.ended_s) == (8.0, 20.15)
 
@@ -114,11 +114,11 @@ def test_an_agent_killed_on_its_way_goes_on_with_its_boot(machine: Machine) -> N
     """Whatever round it was killed in, and whatever of it was not written down."""
     whole = booted(machine)
     machine.files.remove(paths.TIMELINE)
-    notes = start_agent(machine, "b1")
-    make_round(notes, machine, FIRST)
+    recorder = start_agent(machine, "b1")
+    make_round(recorder, machine, FIRST)
     machine.clock.t += 1
-    notes.begin()
-    notes.note(StepResult("identity", "failing", "killed before it was written"))
+    recorder.begin_round()
+    recorder.record_step(StepResult("identity", "failing", "killed before it was written"))
     again = start_agent(machine, "b1", agent_s=machine.clock.t + 2)
     make_round(again, machine, SECOND)
     (boot,) = timeline.read(machine.files)
@@ -128,10 +128,10 @@ def test_an_agent_killed_on_its_way_goes_on_with_its_boot(machine: Machine) -> N
 
 
 def test_the_last_boots_are_kept(machine: Machine) -> None:
-    for number in range(KEPT_BOOTS + 3):
+    for number in range(MAX_BOOTS + 3):
         booted(machine, f"b{number}")
     kept = [boot.boot_id for boot in timeline.read(machine.files)]
-    assert kept == [f"b{number}" for number in range(3, KEPT_BOOTS + 3)]
+    assert kept == [f"b{number}" for number in range(3, MAX_BOOTS + 3)]
 
 
 @pytest.mark.parametrize(
@@ -178,8 +178,8 @@ def test_a_boot_with_anything_wrong_is_no_boot_or_can_be_drawn(
 
 def test_a_file_that_cannot_be_read_or_written_is_gone_without(machine: Machine) -> None:
     machine.files.directories.add(paths.TIMELINE)
-    notes = start_agent(machine, "b1")
-    assert make_round(notes, machine, SECOND).is_ready
+    recorder = start_agent(machine, "b1")
+    assert make_round(recorder, machine, SECOND).is_ready
     with pytest.raises(HostError):
         timeline.read(machine.files)
 
@@ -195,26 +195,26 @@ def test_a_wall_clock_that_jumps_moves_the_date_alone(machine: Machine) -> None:
     machine.files.remove(paths.TIMELINE)
     machine.clock = clock = Jumping()
     machine.host = replace(machine.host, clock=clock)
-    notes = start_agent(machine, "b1")
+    recorder = start_agent(machine, "b1")
     clock.ahead_s = -7200.0
-    make_round(notes, machine, FIRST)
+    make_round(recorder, machine, FIRST)
     clock.t += 3
     clock.ahead_s = 3600.0
-    make_round(notes, machine, SECOND)
+    make_round(recorder, machine, SECOND)
     (boot,) = timeline.read(machine.files)
     assert boot == replace(straight, began=straight.began + 3600)
 
 
 def test_what_goes_back_and_forth_for_days_stays_small(machine: Machine) -> None:
-    notes = start_agent(machine, "b1")
+    recorder = start_agent(machine, "b1")
     for number in range(MAX_PHASES + 5):
         failure = f"could not {number} " + "x" * 500
-        make_round(notes, machine, {"consul": [(60, "failing", failure)]})
-        make_round(notes, machine, {"consul": [(60, "waiting", f"server {number}")]})
+        make_round(recorder, machine, {"consul": [(60, "failing", failure)]})
+        make_round(recorder, machine, {"consul": [(60, "waiting", f"server {number}")]})
     (boot,) = timeline.read(machine.files)
     phases = boot.steps["consul"]
     assert len(phases) == MAX_PHASES
-    assert max(len(phase.message) for phase in phases) == SENTENCE_LENGTH
+    assert max(len(phase.message) for phase in phases) == MAX_MESSAGE_LENGTH
     assert phases[-1].message == f"server {MAX_PHASES + 4}"
     assert phases[-1].began_s == phases[-2].ended_s
 
@@ -222,8 +222,8 @@ def test_what_goes_back_and_forth_for_days_stays_small(machine: Machine) -> None
 def test_a_boot_begins_with_the_kernel_or_with_the_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def uptime(place: Path) -> float:
-        monkeypatch.setattr(paths, "IN_CONTAINER", place)
+    def uptime(marker: Path) -> float:
+        monkeypatch.setattr(paths, "IN_CONTAINER", marker)
         clock._machine_began_s.cache_clear()
         return clock.SystemClock().uptime()
 
@@ -248,32 +248,32 @@ def test_a_node_that_waits_or_is_ready_writes_nothing(machine: Machine) -> None:
     files = Counting()
     machine.host = replace(machine.host, files=files)
     machine.files = files
-    notes = start_agent(machine, "b1")
+    recorder = start_agent(machine, "b1")
     for _ in range(50):
-        make_round(notes, machine, {"quorum": [(1, "waiting", QUORUM)]})
+        make_round(recorder, machine, {"quorum": [(1, "waiting", QUORUM)]})
     assert files.writes == 1
     for _ in range(50):
-        make_round(notes, machine, SECOND)
+        make_round(recorder, machine, SECOND)
     assert files.writes == 2
 
 
-def test_the_cluster_is_told_once(machine: Machine) -> None:
-    """Until Consul takes it; an agent that is started again tells the same, which is no news."""
-    world, notes = machine.world, start_agent(machine, "b1")
-    make_round(notes, machine, SECOND)
+def test_the_summary_is_published_once(machine: Machine) -> None:
+    """Until Consul takes it; an agent that is started again publishes the same text."""
+    world, recorder = machine.world, start_agent(machine, "b1")
+    make_round(recorder, machine, SECOND)
     assert KEY not in world.kv, "Consul does not run yet"
     cycle = Cycle((StepResult("consul", "done", "Consul"),))
     while not run_cycle(machine.spec, machine.host, STEPS, lambda _: None).is_ready:
         pass
-    notes.settle(cycle)
+    recorder.end_round(cycle)
     entry = world.kv.pop(KEY)
-    notes.settle(cycle)
+    recorder.end_round(cycle)
     assert KEY not in world.kv
-    start_agent(machine, "b1", agent_s=90.0).settle(cycle)
+    start_agent(machine, "b1", agent_s=90.0).end_round(cycle)
     assert world.kv[KEY].value == entry.value
 
 
-def test_every_node_may_tell_it_by_its_own_token() -> None:
+def test_every_node_may_publish_it_by_its_own_token() -> None:
     """A worker of a secured cluster can write below its own name alone; a server reads them all."""
     world = World()
     machines = [world.machine(make_spec(servers=1, join="[]"), "10.10.0.11")]
@@ -286,7 +286,7 @@ def test_every_node_may_tell_it_by_its_own_token() -> None:
     assert cycle.is_ready
     prefix = make_spec().key_prefix
     for machine in machines:
-        Timeline(machine.host, Keys(prefix).timeline(machine.name)).settle(cycle)
+        Timeline(machine.host, Keys(prefix).timeline(machine.name)).end_round(cycle)
     entries = machines[0].consul.get(f"{prefix}nodes/")
     assert {f"{prefix}nodes/{machine.name}/timeline" for machine in machines} <= set(entries)
 
@@ -302,37 +302,39 @@ def cluster(machine: Machine) -> list[Boot]:
 
 def stuck(machine: Machine) -> list[Boot]:
     """A node that never became ready."""
-    notes = start_agent(machine, "b1")
-    make_round(notes, machine, FIRST)
-    trouble = "could not ask Consul: no answer within 10 s"
+    recorder = start_agent(machine, "b1")
+    make_round(recorder, machine, FIRST)
+    error = "could not ask Consul: no answer within 10 s"
     held: Round = {**SECOND, "swarm": [(0.0, "held", "after quorum")]}
-    make_round(notes, machine, {**held, "quorum": [(40, "failing", trouble)]})
-    make_round(notes, machine, {**held, "quorum": [(20, "blocked", "Consul's data is another's")]})
+    make_round(recorder, machine, {**held, "quorum": [(40, "failing", error)]})
+    make_round(
+        recorder, machine, {**held, "quorum": [(20, "blocked", "Consul's data is another's")]}
+    )
     return timeline.read(machine.files)
 
 
-STORIES: dict[str, Callable[[Machine], list[Boot]]] = {
+SCENARIOS: dict[str, Callable[[Machine], list[Boot]]] = {
     "ready": lambda machine: [booted(machine)],
     "stuck": stuck,
     "cluster": cluster,
 }
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_bars(machine: Machine, story: str) -> None:
-    drawn = text(STORIES[story](machine), 80, PLAIN)
-    assert_golden(f"timeline.{story}.txt", drawn)
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_bars(machine: Machine, scenario: str) -> None:
+    drawn = text(SCENARIOS[scenario](machine), 80, PLAIN)
+    assert_golden(f"timeline.{scenario}.txt", drawn)
     assert max(map(len, drawn.splitlines())) <= 80
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_a_picture(machine: Machine, story: str) -> None:
-    drawn = svg(STORIES[story](machine))
-    assert_golden(f"timeline.{story}.svg", drawn)
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_svg(machine: Machine, scenario: str) -> None:
+    drawn = svg(SCENARIOS[scenario](machine))
+    assert_golden(f"timeline.{scenario}.svg", drawn)
     ElementTree.fromstring(drawn)
 
 
-def test_colours_are_beside_the_words_and_change_none(machine: Machine) -> None:
+def test_colours_do_not_change_the_text(machine: Machine) -> None:
     boots = cluster(machine)
     painted = readable(text(boots, 80, Paint(is_on=True)))
     assert painted != text(boots, 80, PLAIN)
@@ -345,8 +347,8 @@ def test_boots_of_other_days_have_an_axis_of_their_own(machine: Machine) -> None
     assert text([later, boot], 80, PLAIN) == text([boot], 80, PLAIN) + text([later], 80, PLAIN)
 
 
-def test_names_and_sentences_are_text_and_nothing_else(machine: Machine) -> None:
-    """Of a node's words others' terminals and browsers are to make no more than words."""
+def test_names_and_messages_are_text_and_nothing_else(machine: Machine) -> None:
+    """Terminals and browsers must treat another node's messages as plain text."""
     bad = "</text><script>alert(1)</script>&\x1b[2J"
     data = timeline.as_json([replace(booted(machine), node=bad)])
     (phase,) = data["boots"][0]["steps"]["quorum"]
@@ -360,8 +362,8 @@ def test_names_and_sentences_are_text_and_nothing_else(machine: Machine) -> None
 
 
 def test_a_wait_for_days_fits_into_80_columns(machine: Machine) -> None:
-    notes = start_agent(machine, "b1")
-    make_round(notes, machine, {"quorum": [(1e6, "waiting", QUORUM)]})
+    recorder = start_agent(machine, "b1")
+    make_round(recorder, machine, {"quorum": [(1e6, "waiting", QUORUM)]})
     drawn = text(timeline.read(machine.files), 80, PLAIN)
     assert max(map(len, drawn.splitlines())) <= 80
     assert "quorum" in text(timeline.read(machine.files), 10, PLAIN), "on whatever terminal"
@@ -386,7 +388,7 @@ def test_the_schema_refuses(machine: Machine, spoil: dict[str, object]) -> None:
 
 
 @pytest.fixture
-def places(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+def local_paths(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """What this machine's own files are for the verb."""
     for name in ("TIMELINE", "BOOT_ID"):
         monkeypatch.setattr(paths, name, tmp_path / name)
@@ -394,18 +396,18 @@ def places(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 def test_the_verb_shows_the_last_boot_or_one_before(
-    machine: Machine, places: Path, capfd: pytest.CaptureFixture[str]
+    machine: Machine, local_paths: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     first, last = booted(machine, "b1"), booted(machine, "b2", wait_s=9)
     paths.TIMELINE.write_text(machine.files.texts[paths.TIMELINE])
-    for words, boot in (([], last), (["--boot", "1"], first), (["--boot", "-1"], first)):
-        assert main(["timeline", *words]) == Exit.OK
+    for arguments, boot in (([], last), (["--boot", "1"], first), (["--boot", "-1"], first)):
+        assert main(["timeline", *arguments]) == Exit.OK
         assert capfd.readouterr().out == text([boot], 80, PLAIN)
-        assert main(["timeline", *words, "--json"]) == Exit.OK
+        assert main(["timeline", *arguments, "--json"]) == Exit.OK
         assert json.loads(capfd.readouterr().out) == {**timeline.as_json([boot]), "updates": []}
-    picture = places / "boot.svg"
-    assert main(["timeline", "--svg", str(picture)]) == Exit.OK
-    assert picture.read_text() == svg([last])
+    svg_file = local_paths / "boot.svg"
+    assert main(["timeline", "--svg", str(svg_file)]) == Exit.OK
+    assert svg_file.read_text() == svg([last])
     assert main(["timeline", "--svg", "-"]) == Exit.OK
     assert capfd.readouterr().out == svg([last])
     assert main(["timeline", "--json", "--svg", "-"]) == Exit.USAGE
@@ -414,12 +416,12 @@ def test_the_verb_shows_the_last_boot_or_one_before(
     assert "--boot 2: only 2 boots of this node are known" in capfd.readouterr().err
 
 
-@pytest.mark.usefixtures("places")
+@pytest.mark.usefixtures("local_paths")
 def test_a_node_that_still_waits_has_waited_until_now(
     machine: Machine, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    notes = start_agent(machine, "b1", agent_s=0.1)
-    make_round(notes, machine, {"quorum": [(0.1, "waiting", QUORUM)]})
+    recorder = start_agent(machine, "b1", agent_s=0.1)
+    make_round(recorder, machine, {"quorum": [(0.1, "waiting", QUORUM)]})
     paths.TIMELINE.write_text(machine.files.texts[paths.TIMELINE])
     last_s = {}
     for boot_id in ("b0", "b1"):
@@ -429,7 +431,7 @@ def test_a_node_that_still_waits_has_waited_until_now(
     assert last_s["b0"] == 0.2 < last_s["b1"]
 
 
-@pytest.mark.usefixtures("places")
+@pytest.mark.usefixtures("local_paths")
 def test_a_node_without_any_timeline_is_6(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["timeline"]) == Exit.WAITING
     assert capfd.readouterr().out == ""

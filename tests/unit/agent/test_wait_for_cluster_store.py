@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent import wait_for_cluster_store
-from nodeagent.agent.wait_for_cluster_store import LONGEST_S, prepare
+from nodeagent.agent.wait_for_cluster_store import QUORUM_TIMEOUT_S, prepare
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import apply_change
 from nodeagent.errors import HostError
@@ -89,7 +89,7 @@ def test_a_file_of_the_owners_alone_stays_as_it_is_to_the_byte() -> None:
     assert machine.files.texts[paths.DAEMON_JSON] == text
 
 
-def test_what_was_taken_out_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_what_was_taken_out_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, "nodeagent")
     prepare(
         machine_with({**STORE, "registry-mirrors": ["https://me:secret@r"]}, version="26.1.5").host
@@ -188,7 +188,11 @@ def test_it_is_let_go_at_last_and_that_is_marked() -> None:
     down(machine)
     began_s, file = machine.clock.t, machine.files.texts[paths.DAEMON_JSON]
     prepare(machine.host)
-    assert LONGEST_S <= machine.clock.t - began_s <= LONGEST_S + wait_for_cluster_store.RETRY_S
+    assert (
+        QUORUM_TIMEOUT_S
+        <= machine.clock.t - began_s
+        <= QUORUM_TIMEOUT_S + wait_for_cluster_store.RETRY_S
+    )
     assert machine.files.exists(paths.STORE_MISSED)
     assert machine.files.texts[paths.DAEMON_JSON] == file, "it keeps the option, and tries"
 
@@ -211,7 +215,7 @@ def test_it_never_takes_the_agents_lock() -> None:
     assert machine.clock.t == down_clock
 
 
-def test_the_mark_leads_to_one_restart_under_the_lock() -> None:
+def test_the_marker_leads_to_one_restart_under_the_lock() -> None:
     world = ready_classic_cluster(workers=1)
     for name in ("server11", "worker21"):
         world.machines[name].files.texts[paths.STORE_MISSED] = ""

@@ -69,7 +69,7 @@ def test_a_paused_node_that_is_right_says_so_and_is_left_alone(tmp_path: Path) -
     }
 
 
-def test_what_is_due_is_told_and_not_done(tmp_path: Path) -> None:
+def test_what_is_due_is_reported_and_not_done(tmp_path: Path) -> None:
     machine = ready()
     pause.begin(machine.host, "alice", "")
     machine.files.texts[paths.DAEMON_JSON] = "{}"
@@ -104,8 +104,8 @@ def test_a_wrong_spec_does_not_hide_the_pause(tmp_path: Path) -> None:
         path.write_text("")
 
     machine.clock.on_wait = spoil
-    looks = iter(range(1))
-    loop.run(lambda _cycle: next(looks, None) is None)
+    remaining_rounds = iter(range(1))
+    loop.run(lambda _cycle: next(remaining_rounds, None) is None)
     assert "blocked at spec" in shown(machine)
     assert "NOTHING IS CHANGED HERE" in shown(machine)
 
@@ -116,14 +116,14 @@ def test_a_file_that_says_nothing_pauses_all_the_same(text: str) -> None:
     assert str(paused).endswith("(/var/lib/nodeagent/paused cannot be read)")
 
 
-def test_who_paused_first_is_remembered() -> None:
+def test_who_paused_first_is_kept() -> None:
     machine = ready()
     first = pause.begin(machine.host, "alice", WHY)
     machine.clock.t += 1000
     assert pause.begin(machine.host, "bob", "lunch") == first == pause.read(machine.files)
 
 
-def test_it_outlasts_a_power_cut(tmp_path: Path) -> None:
+def test_it_survives_a_power_cut(tmp_path: Path) -> None:
     machine = ready()
     pause.begin(machine.host, "alice", WHY)
     machine.lose_power()
