@@ -1,13 +1,17 @@
-"""Why a node misbehaves: facts are collected, then judged by checks, here or elsewhere.
+"""Finds out why a node misbehaves: collects facts, and runs checks on them, here or elsewhere.
 
-| file | |
+| file | contents |
 |---|---|
-| `facts/` | sources, each of which reads one thing of this machine and returns plain JSON |
-| `findings.py` | what facts, checks, findings and a verdict are |
-| `judge.py` | runs the checks, and tells the cause from the rest |
-| `steps.py` | what the agent's own steps say |
+| `run_checks.py` | the entry point: collects facts, and turns them into a verdict |
+| `facts/` | sources, each of which reads one part of this machine and returns plain JSON |
 | `checks/` | the checks: facts in, findings out |
-| `explain.py` | adds to a finding the change that explains it |
-| `diagnose.py` | both together, and the verdict in words |
-| `bundle.py` | facts in a file, for another machine to judge |
+| `findings.py` | the types of facts, checks, findings and the verdict |
+| `step_findings.py` | findings that come from the agent's own steps |
+| `root_cause.py` | separates the root cause from its consequences |
+| `baseline/` | snapshots of the node's configuration, and the changes since it was last healthy |
+| `correlate.py` | adds to a finding the change that explains it |
+| `safe_advice.py` | keeps fixes from taking a running Engine down |
+| `concurrent_changes.py` | repeats a diagnosis during which the agent changed the node |
+| `report.py` | formats the verdict, as text and as JSON |
+| `bundle.py` | facts in a file, to be checked on another machine |
 """

@@ -1,6 +1,6 @@
 """A bundle: the facts and the verdict of `diagnose`, without secrets, to be judged elsewhere.
 
-It is one JSON object: `format`, `redactions` (how many secrets were taken out, by rule), `verdict`
+It is one JSON object: `format`, `redactions` (how many secrets were redacted, by rule), `verdict`
 as `diagnose --json` prints it, and `facts`, which `diagnose --facts FILE` reads on any machine.
 """
 
@@ -17,21 +17,21 @@ FORMAT = 1  # of the object around facts and verdict, which have versions of the
 
 
 def pack(facts: Facts, verdict: JsonObject) -> str:
-    """Return a bundle's text. Whatever looks like a secret is taken out once more."""
+    """Return the text of a bundle. Anything that looks like a secret is redacted once more."""
     redactor = Redactor()
-    scrubbed_verdict = redactor.value(verdict)
-    scrubbed_facts = redactor.value(facts.dump())
+    redacted_verdict = redactor.value(verdict)
+    redacted_facts = redactor.value(facts.dump())
     bundle = {
         "format": FORMAT,
         "redactions": redactor.taken,
-        "verdict": scrubbed_verdict,
-        "facts": scrubbed_facts,
+        "verdict": redacted_verdict,
+        "facts": redacted_facts,
     }
     return json.dumps(bundle, indent=1) + "\n"
 
 
 def read_facts(text: str) -> Facts:
-    """Read the facts of a bundle, or facts alone. Raises ValueError with a sentence."""
+    """Read the facts from a bundle, or from a file of facts alone; raises ValueError if invalid."""
     bundle = json_text.parse(text)
     if isinstance(bundle, dict) and "facts" in bundle:
         return Facts.load(bundle["facts"])

@@ -1,7 +1,7 @@
-"""Nothing is blamed for what was seen while the agent was changing it.
+"""Repeats a diagnosis during which the agent changed the node, to avoid false findings.
 
-Facts are collected beside the agent, without its lock. A file that was missing at first and a step
-that is done at last are both true, and look like a fault together.
+Facts are collected while the agent runs, without its lock. A file may be missing when it is read,
+and its step may be done a moment later. Both facts are true, but together they look like a fault.
 """
 
 from __future__ import annotations
@@ -14,23 +14,26 @@ from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.protocols import Files
 
-MAX_LOOKS = 4  # an agent that never comes to rest must not keep its fault from being told
-
-Look = Callable[[], tuple[Facts, Verdict]]
+MAX_ATTEMPTS = 4  # so that a fault is reported even if the agent never stops changing things
 
 
-def steady_look(look: Look, files: Files) -> tuple[Facts, Verdict]:
-    """Return the first look that blames nothing, or during which the agent did not get on."""
-    for _ in range(MAX_LOOKS):
-        before = _standing(files)
-        facts, verdict = look()
-        if verdict.outcome in ("ok", "converging") or _standing(files) == before:
+def steady_look(
+    diagnose: Callable[[], tuple[Facts, Verdict]], files: Files
+) -> tuple[Facts, Verdict]:
+    """Call `diagnose` until it finds no fault, or the agent made no progress during the call.
+
+    Return the result of the last call.
+    """
+    for _ in range(MAX_ATTEMPTS):
+        before = _step_states(files)
+        facts, verdict = diagnose()
+        if verdict.outcome in ("ok", "converging") or _step_states(files) == before:
             break
     return facts, verdict
 
 
-def _standing(files: Files) -> list[str]:
-    """Return the state of each step, and the change that is being made; [] where nobody can say."""
+def _step_states(files: Files) -> list[str]:
+    """Return the state of each step, or the change it is making; [] if the status is unreadable."""
     try:
         steps = json_text.parse(files.read(paths.STATUS) or "")["steps"].values()
         return [step["sentence" if step["state"] == "changing" else "state"] for step in steps]

@@ -1,8 +1,11 @@
-"""Adds to each finding the change that explains it, and the commands that take it back.
+"""Adds to each finding the changes since the baseline that explain it, and how to revert them.
 
-A change explains a finding the better, the more it is about the same: it names the same port, path,
-address or container; it is of a topic that can break what was checked; it was made nearest to when
-the node was last well.
+Changes are ranked by three criteria. Does the change name the same port, path, address or container
+as the finding? Is it of a topic that can break what was checked? How soon after the baseline, when
+the node was last healthy, was it made?
+
+A change's message is searched only for data: paths, addresses, ports, host names and the names of
+programs. Its wording does not matter.
 """
 
 from __future__ import annotations
@@ -19,41 +22,45 @@ from nodeagent.diagnose.facts.baseline_diff import CHANGES, Changes
 from nodeagent.diagnose.findings import Facts, Finding, Result, Verdict, matches_any
 
 MAX_CHANGES = 3  # in the evidence of one finding
-_IF_NAMED = "(none)"  # as the first topic: only a change that the finding names is taken back
-_DAEMON = (_IF_NAMED, "units", "engine", "disks", "ports", "kernel", "network")
-#: The checks that see a sign and not its cause, and the topics that can cause it, likeliest first.
-#: The others name the cause and know what to do: they only get changes to what they name.
-TOPICS: Sequence[tuple[tuple[str, ...], tuple[str, ...]]] = (
+_ONLY_IF_NAMED = "(none)"  # as the first topic: revert only a change that the finding names
+_DAEMON_TOPICS = (_ONLY_IF_NAMED, "units", "engine", "disks", "ports", "kernel", "network")
+#: The checks that see a symptom and not its cause, each with the topics that can cause it,
+#: likeliest first. The other checks name the cause and its fix, and only get changes to what they
+#: name.
+TOPICS_BY_CHECK: Sequence[tuple[tuple[str, ...], tuple[str, ...]]] = (
     (("use.names", "host.dns", "eng.dns", "unit.resolved"), ("names", "network", "units")),
     (("use.disks",), ("disks", "engine")),
-    (("host.disk.*",), (_IF_NAMED, "disks")),
+    (("host.disk.*",), (_ONLY_IF_NAMED, "disks")),
     (("use.logs",), ("engine", "network", "names")),
     (("use.containers", "eng.containers"), ("containers", "disks", "engine", "network", "kernel")),
     (("use.tasks",), ("swarm", "disks", "engine", "network", "kernel")),
     (("use.ports",), ("network", "containers", "kernel")),
     (("use.packages",), ("packages", "certificates", "network", "names", "time")),
-    (("host.net.firewall", "host.net.mtu"), (_IF_NAMED,)),
+    (("host.net.firewall", "host.net.mtu"), (_ONLY_IF_NAMED,)),
     (("host.clock.*",), ("time", "network")),
     (("host.net.peers", "swarm.overlay", "swarm.managers", "swarm.nodes"), ("network",)),
     (("consul.members", "consul.quorum", "consul.http", "consul.dns"), ("network",)),
-    (("unit.*", "consul.container", "eng.socket", "eng.containerd", "ag.status"), _DAEMON),
+    (("unit.*", "consul.container", "eng.socket", "eng.containerd", "ag.status"), _DAEMON_TOPICS),
 )
-_CONTAINERD = "/var/lib/containerd/tmpmounts /etc/containerd/config.toml containerd.service"
-#: What a daemon needs, whether or not its last words name it.
-_PLACES = {
+_CONTAINERD_DEPENDENCIES = (
+    "/var/lib/containerd/tmpmounts /etc/containerd/config.toml containerd.service"
+)
+#: The files and units that a daemon needs, whether or not its last log lines name them.
+_DEPENDENCIES_BY_CHECK = {
     **dict.fromkeys(("unit.consul", "consul.container"), str(paths.CONSUL_BINARY)),
     "unit.docker": "/var/lib/docker/image docker.service",
-    **dict.fromkeys(("unit.containerd", "eng.containerd"), _CONTAINERD),
+    **dict.fromkeys(("unit.containerd", "eng.containerd"), _CONTAINERD_DEPENDENCIES),
 }
-_NAMED = ("container", "service", "node", "link", "package", "unit")  # subjects
-_WITH_PORTS = ("port", "iptables", "nft")
+_SUBJECTS_WITH_NAMES = ("container", "service", "node", "link", "package", "unit")
+_SUBJECTS_WITH_PORTS = ("port", "iptables", "nft")
+_RESOLVED_PROCESS = "systemd-resolve"  # the kernel truncates process names to 15 characters
 _PATH = re.compile(r"(?<![\w/:.])/[\w.@/-]*\w")
 _ADDRESS = r"\b\d+(?:\.\d+){3}\b"
 _PORT = r"(?<![\w./])\d{2,5}(?![\w.])"
 _HOST = r"\b[a-z][\w-]*(?:\.[a-z][\w-]+)+"
-_MARK = re.compile(f"{_ADDRESS}|{_PORT}|{_HOST}")
-# Advice that only looks for the cause, or goes round it.
-_NEEDLESS = re.compile(
+_ADDRESS_PORT_OR_HOST = re.compile(f"{_ADDRESS}|{_PORT}|{_HOST}")
+# Commands that only search for the cause, or work around it.
+_SUPERSEDED_BY_REVERT = re.compile(
     r"#|dig|du |getent|journalctl|less|resolvectl dns$|docker (logs|service ps|network create)"
 )
 
@@ -61,153 +68,187 @@ _NEEDLESS = re.compile(
 class Suspect(NamedTuple):
     """A change that can have caused a finding. They sort with the likeliest first."""
 
-    doubt: int  # one of the three below
+    likelihood_rank: int  # NAMED_BY_FINDING, OF_LIKELIEST_TOPIC or POSSIBLE
     topic_rank: int
-    is_final: bool  # no command takes it back
-    fewer_marks: int
-    position: int  # in time
+    is_irreversible: bool  # no command reverts it
+    negated_matches: int  # minus the number of keywords that it shares with the finding
+    position: int  # in chronological order
     change: Change
 
 
-NAMED = 0  # the finding names something that the change does
-OF_THE_TOPIC = 1  # it is of the likeliest topic
-POSSIBLE = 2  # it is of another one; or most of its kind are harmless, or follow from others
+NAMED_BY_FINDING = 0  # the finding and the change name the same thing
+OF_LIKELIEST_TOPIC = 1
+POSSIBLE = 2  # of another topic, or of a kind that is mostly harmless or a side effect
 
 
 def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
-    """Return the same verdict, in which what counts is explained as far as changes do that."""
+    """Return the verdict, with the suspected changes and their revert commands in its faults."""
     changes = facts.known(CHANGES)
     if not changes or not changes["well_at"]:
         return verdict
     results = []
-    taken_back: dict[tuple[str, ...], str] = {}  # the check that advises these commands
+    check_by_commands: dict[tuple[str, ...], str] = {}  # the first check to advise them
     for result in verdict.results:
-        suspects = _suspects_of(result, changes)
+        suspects = _find_suspects(result, changes)
         if not suspects or result.finding is None:
             results.append(result)
             continue
-        commands = _way_back(result, suspects)
-        if result.check.layer == "use" and commands in taken_back:
-            results.append(replace(result, status="explained", reason=taken_back[commands]))
+        commands = _revert_commands(result, suspects)
+        if result.check.layer == "use" and commands in check_by_commands:
+            results.append(replace(result, status="explained", reason=check_by_commands[commands]))
             continue
         if commands and (result.status == "fail" or result.check.layer == "use"):
-            taken_back.setdefault(commands, result.check.id)
-        finding = _explained(result.finding, suspects, changes, commands)
+            check_by_commands.setdefault(commands, result.check.id)
+        finding = _with_suspects(result.finding, suspects, changes, commands)
         results.append(replace(result, finding=finding))
     return replace(verdict, results=tuple(results))
 
 
 def needs_changes(result: Result) -> bool:
-    """Whether a finding names no cause without them."""
-    topics = _topics(result)
-    sees_a_sign = bool(topics) and topics[0] != _IF_NAMED
-    return sees_a_sign or result.status == "warn" or result.check.layer == "use"
+    """Whether a finding needs the changes since the baseline in order to name a cause."""
+    topics = _topics_for(result)
+    sees_only_symptom = bool(topics) and topics[0] != _ONLY_IF_NAMED
+    return sees_only_symptom or result.status == "warn" or result.check.layer == "use"
 
 
-def _suspects_of(result: Result, changes: Changes) -> list[Suspect]:
+def _find_suspects(result: Result, changes: Changes) -> list[Suspect]:
+    """Return the changes that may have caused a fault, the likeliest first."""
     finding = result.finding
-    if finding is None or not result.is_wrong or result.check.id == "use.aside":
+    if finding is None or not result.is_fault or result.check.id == "use.aside":
         return []
-    words = " ".join((finding.cause, *finding.evidence, finding.marks))
-    needs = _PLACES.get(result.check.id, "")
-    suspects = _suspects(changes["since"], f"{words} {needs}", _topics(result))
-    if result.check.layer == "unit" and all(suspect.doubt != NAMED for suspect in suspects):
-        return _suspects(changes["earlier"][::-1], words, ())[:1] + suspects  # read at its start
+    finding_text = " ".join((finding.cause, *finding.evidence, finding.keywords))
+    dependencies = _DEPENDENCIES_BY_CHECK.get(result.check.id, "")
+    suspects = _rank_changes(
+        changes["since"], f"{finding_text} {dependencies}", _topics_for(result)
+    )
+    is_any_named = any(suspect.likelihood_rank == NAMED_BY_FINDING for suspect in suspects)
+    if result.check.layer == "unit" and not is_any_named:
+        # A daemon reads its files only at its start, so a change before the baseline may show now.
+        return _rank_changes(changes["earlier"][::-1], finding_text, ())[:1] + suspects
     return suspects
 
 
-def _way_back(result: Result, suspects: Sequence[Suspect]) -> tuple[str, ...]:
-    """Return the commands that take the likeliest suspects back; none where these are doubtful."""
-    topics = _topics(result)
+def _revert_commands(result: Result, suspects: Sequence[Suspect]) -> tuple[str, ...]:
+    """Return the commands that revert the likeliest suspects; () if these are too uncertain."""
+    topics = _topics_for(result)
     if not topics:
         return ()
-    chosen = [suspect.change for suspect in suspects if suspect.doubt == NAMED][:MAX_CHANGES]
-    if not chosen and topics[0] != _IF_NAMED:
+    named = [suspect.change for suspect in suspects if suspect.likelihood_rank == NAMED_BY_FINDING]
+    chosen = named[:MAX_CHANGES]
+    if not chosen and topics[0] != _ONLY_IF_NAMED:
         first = suspects[0].change
-        alike = [each.change for each in suspects if each.change["subject"] == first["subject"]]
-        if suspects[0].doubt == OF_THE_TOPIC or len(alike) == len(suspects):
-            is_replaced = first["subject"] == "route" and len(alike) == 2
-            chosen = alike if is_replaced else [first]
+        same_subject = [
+            each.change for each in suspects if each.change["subject"] == first["subject"]
+        ]
+        if suspects[0].likelihood_rank == OF_LIKELIEST_TOPIC or len(same_subject) == len(suspects):
+            is_replaced = first["subject"] == "route" and len(same_subject) == 2
+            chosen = same_subject if is_replaced else [first]
     commands = [command for change in chosen for command in change["take_back"]]
-    # A file may say what is mounted, and a route is added only where no other is in its way.
-    commands.sort(key=lambda command: ("--take-back" not in command, " del " not in command))
+    commands.sort(key=_revert_order)
     return tuple(dict.fromkeys(commands))
 
 
-def _explained(
-    finding: Finding, suspects: Sequence[Suspect], changes: Changes, way_back: tuple[str, ...]
+def _revert_order(command: str) -> tuple[bool, bool]:
+    """Sort files first and deletions second.
+
+    A file may say what is to be mounted, and a route can be added only when its replacement is
+    gone.
+    """
+    reverts_file = command.startswith("nodeagent changes ")
+    return not reverts_file, " del " not in command
+
+
+def _with_suspects(
+    finding: Finding,
+    suspects: Sequence[Suspect],
+    changes: Changes,
+    revert_commands: tuple[str, ...],
 ) -> Finding:
-    """Return a finding with the suspects as evidence, and the way back before its own advice."""
-    evidence = [_told(suspect.change, changes) for suspect in suspects[:MAX_CHANGES]]
+    """Return the finding with the suspects as evidence, and `revert_commands` before its fix."""
+    evidence = [_evidence_line(suspect.change, changes) for suspect in suspects[:MAX_CHANGES]]
     if len(suspects) > MAX_CHANGES:
         evidence.append(f"{len(suspects) - MAX_CHANGES} more changes: nodeagent changes")
     finding = replace(finding, evidence=(*evidence, *finding.evidence))
-    if not way_back:
+    if not revert_commands:
         return finding
-    rest = [command for command in finding.fix if not _NEEDLESS.match(command)]
-    return replace(finding, fix=tuple(dict.fromkeys((*way_back, *rest))), confidence="likely")
+    own_fix = [command for command in finding.fix if not _SUPERSEDED_BY_REVERT.match(command)]
+    return replace(
+        finding, fix=tuple(dict.fromkeys((*revert_commands, *own_fix))), confidence="likely"
+    )
 
 
-def _topics(result: Result) -> tuple[str, ...]:
+def _topics_for(result: Result) -> tuple[str, ...]:
+    """Return the topics of the changes that can cause this result, the likeliest first."""
     if result.finding is None or result.finding.layer:
-        return ()  # one of the agent's steps has said why
-    return next((topics for names, topics in TOPICS if matches_any(result.check, names)), ())
+        return ()  # one of the agent's steps has named the cause
+    return next(
+        (topics for names, topics in TOPICS_BY_CHECK if matches_any(result.check, names)), ()
+    )
 
 
-def _suspects(changes: Sequence[Change], words: str, topics: Sequence[str]) -> list[Suspect]:
-    """Return the changes that can have caused what these words say, the likeliest first."""
+def _rank_changes(
+    changes: Sequence[Change], finding_text: str, topics: Sequence[str]
+) -> list[Suspect]:
+    """Return the changes that may have caused what `finding_text` says, the likeliest first."""
     suspects = []
     for position, change in enumerate(changes):
         topic = change["topic"]
-        shared = _names_it(change, words)
-        if topic in topics or change["subject"] in _WITH_PORTS:
-            shared += len(_marks(change["sentence"]) & _marks(words))
-        if change["is_harmless"] or _is_effect(change) or not (shared or topic in topics):
+        matches = int(_is_named_in(change, finding_text))
+        if topic in topics or change["subject"] in _SUBJECTS_WITH_PORTS:
+            matches += len(_keywords(change["sentence"]) & _keywords(finding_text))
+        if change["is_harmless"] or _is_container_state(change) or not (matches or topic in topics):
             continue
         topic_rank = topics.index(topic) if topic in topics else len(topics)
-        doubt = _doubt(change, is_named=bool(shared), is_of_the_topic=topic in topics[:1])
-        is_final = not change["take_back"]
-        suspects.append(Suspect(doubt, topic_rank, is_final, -shared, position, change))
+        likelihood_rank = _likelihood_rank(
+            change, is_named=bool(matches), is_likeliest_topic=topic in topics[:1]
+        )
+        is_irreversible = not change["take_back"]
+        suspects.append(
+            Suspect(likelihood_rank, topic_rank, is_irreversible, -matches, position, change)
+        )
     return sorted(suspects)
 
 
-def _doubt(change: Change, *, is_named: bool, is_of_the_topic: bool) -> int:
+def _likelihood_rank(change: Change, *, is_named: bool, is_likeliest_topic: bool) -> int:
+    """Return NAMED_BY_FINDING, OF_LIKELIEST_TOPIC or POSSIBLE for a change."""
     subject = change["subject"]
-    if subject == "resolver" or (subject == "port" and "systemd-resolve" in change["sentence"]):
-        return POSSIBLE  # a file may have said so
+    is_port_of_resolved = subject == "port" and _RESOLVED_PROCESS in change["sentence"]
+    if subject == "resolver" or is_port_of_resolved:
+        return POSSIBLE  # it may be the effect of a changed configuration file
     if is_named:
-        return NAMED
+        return NAMED_BY_FINDING
     is_mostly_harmless = subject in ("container", "service", "sysctl")
-    return OF_THE_TOPIC if is_of_the_topic and not is_mostly_harmless else POSSIBLE
+    return OF_LIKELIEST_TOPIC if is_likeliest_topic and not is_mostly_harmless else POSSIBLE
 
 
-def _is_effect(change: Change) -> bool:
-    """Whether it is how a container stands, which is what findings are about."""
+def _is_container_state(change: Change) -> bool:
+    """Whether a change is to a container's state, which is a symptom, and not to a setting."""
     return change["subject"] == "container" and ": " not in change["name"]
 
 
-def _marks(text: str) -> set[str]:
-    return {*_MARK.findall(text), *_PATH.findall(text)} - {"0.0.0.0", "127.0.0.1"}
+def _keywords(text: str) -> set[str]:
+    """Return the addresses, ports, host names and paths in a text."""
+    return {*_ADDRESS_PORT_OR_HOST.findall(text), *_PATH.findall(text)} - {"0.0.0.0", "127.0.0.1"}
 
 
-def _names_it(change: Change, words: str) -> int:
-    """Return 1 if a finding names what was changed, its directory, or what is on it; else 0."""
+def _is_named_in(change: Change, finding_text: str) -> bool:
+    """Whether a finding names the changed object, its directory, or a path on that mount."""
     name = change["name"]
     if name.startswith("/"):
-        named = _PATH.findall(words)
+        named = _PATH.findall(finding_text)
         is_above = change["topic"] == "disks" and any(path.startswith(f"{name}/") for path in named)
         is_inside = any(name.startswith(f"{path}/") for path in named if path.count("/") > 1)
         drop_in = re.search(r"/([^/]+\.service)\.d/", name)
-        is_of_unit = bool(drop_in and drop_in[1] in words)
-        return int(name in named or is_above or is_inside or is_of_unit)
-    if change["subject"] not in _NAMED:
-        return 0
-    owner = re.escape(name.partition(": ")[0])
-    return int(bool(re.search(rf"(?<![\w-]){owner}(?![\w-])", words)))
+        is_of_unit = bool(drop_in and drop_in[1] in finding_text)
+        return name in named or is_above or is_inside or is_of_unit
+    if change["subject"] not in _SUBJECTS_WITH_NAMES:
+        return False
+    object_name = re.escape(name.partition(": ")[0])
+    return bool(re.search(rf"(?<![\w-]){object_name}(?![\w-])", finding_text))
 
 
-def _told(change: Change, changes: Changes) -> str:
+def _evidence_line(change: Change, changes: Changes) -> str:
     if changes["sibling"]:
-        return f"unlike on {changes['sibling']}, which is well: {change['sentence']}"
+        return f"unlike on {changes['sibling']}, which is healthy: {change['sentence']}"
     when = f"at {date(change['at'])}" if change["at"] else f"since {date(changes['well_at'])}"
     return f"changed {when}: {change['sentence']}"

@@ -1,13 +1,13 @@
-"""Facts, checks, findings and the verdict: the words in which `diagnose` thinks.
+"""The data model of `diagnose`: facts, checks, findings, results and the verdict.
 
-judge.py makes a verdict of them. Nothing here knows where facts come from.
+root_cause.py turns facts and checks into a verdict. Nothing here knows where facts come from.
 """
 
 from __future__ import annotations
 
 import fnmatch
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar, overload
@@ -26,21 +26,23 @@ Status = Literal[
     "unknown",  # a fact that the check needs could not be read
     "skipped",  # a check that it requires has failed
     "explained",  # the finding follows from another one
-    "converging",  # the node is still coming up, and the check settles by itself
-    "muted",  # the node's spec does not want to hear of it
+    "converging",  # the finding is expected to go away by itself
+    "muted",  # by `diagnose.mute` in the spec
     "crash",  # the check raised an exception: a bug
 ]
 Outcome = Literal["ok", "converging", "warn", "fail", "incomplete"]
 
 SCHEMA_VERSION = 1  # of facts and of the verdict as JSON (docs/diagnose.schema.json)
-# The order of blame: what stands further left breaks what stands further right.
+# The order of cause and effect: a fault in an earlier layer causes faults in later ones.
 LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent", "use")
 
-# What commands do to what runs, the worst first. `stops` is for what somebody else may need.
-RISKS: tuple[tuple[Risk, re.Pattern[str]], ...] = (
+# How commands affect running programs, the worst first. `stops` is for a program or a port that
+# somebody else may need. A step's fix may be prose around a command, so a pattern may match
+# anywhere.
+RISK_PATTERNS: tuple[tuple[Risk, re.Pattern[str]], ...] = (
     (
         "stops",
-        re.compile(r"systemctl stop (?!docker|nodeagent)|\bkill \d| -I .*DROP$|swarm leave"),
+        re.compile(r"systemctl stop (?!docker|nodeagent)|\bkill \d| -I .*DROP\b|swarm leave"),
     ),
     (
         "restarts",
@@ -51,11 +53,15 @@ RISKS: tuple[tuple[Risk, re.Pattern[str]], ...] = (
     ),
 )
 
-Patterns = tuple[str, ...]  # each an id of a check, a layer, or a pattern of ids: `consul.*`
+# Matches a quoted string or an escaped character as group 1, or else a shell comment. An apostrophe
+# after a letter ("the provider's firewall") is prose, and opens no string.
+_QUOTED_OR_COMMENT = re.compile(r"""((?<!\w)'[^']*'|"(?:\\.|[^"\\])*"|\\.)|(?:^|\s+)#.*""")
+
+CheckPatterns = tuple[str, ...]  # each is a check's id, a layer, or a glob such as `consul.*`
 
 
 class NotKnownError(Exception):
-    """A source of facts could not be read, so what needs it cannot be judged."""
+    """A source of facts could not be read, so the checks that need it cannot run."""
 
     def __init__(self, source: str, reason: str) -> None:
         super().__init__(f"{source}: {reason}")
@@ -66,16 +72,16 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True)
 class Fact(Generic[Value]):
-    """The name of a source, with the type of what it says: plain JSON, so mostly a TypedDict."""
+    """The name of a source, with the type of its value: plain JSON, so mostly a TypedDict."""
 
     name: str
 
 
 class Facts(Mapping[str, Any]):
-    """What was read of a machine, as plain JSON values by their source, or by its name.
+    """The facts collected on a machine, as plain JSON values, indexed by source or by its name.
 
-    To ask for a source that could not be read raises NotKnownError, with the reason: a check that
-    does not catch it is `unknown`, not wrong.
+    Indexing with a source that could not be read raises NotKnownError with the reason. A check that
+    does not catch it gets the status `unknown`, and does not fail.
     """
 
     def __init__(self, sources: JsonObject, unknown: Mapping[str, str]) -> None:
@@ -93,7 +99,7 @@ class Facts(Mapping[str, Any]):
         name = source if isinstance(source, str) else source.name
         if name in self.sources:
             return self.sources[name]
-        reason = self.unknown.get(name, "was not looked at")
+        reason = self.unknown.get(name, "was not collected")
         raise NotKnownError(name, reason)
 
     def __iter__(self) -> Any:
@@ -103,32 +109,32 @@ class Facts(Mapping[str, Any]):
         return len(self.sources)
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Return what a source says, or `default` if it is not known."""
+        """Return a source's value, or `default` if it is not known."""
         return self.sources.get(name, default)
 
     def known(self, source: Fact[Value]) -> Value | None:
-        """Return what a source says, for those who can do without; None if it is not known."""
+        """Return a source's value, or None if it is not known."""
         return self.sources.get(source.name)
 
-    def maybe(self, name: str) -> JsonObject:
-        """Return what a source says, for those who can do without; {} if it is not known."""
+    def known_object(self, name: str) -> JsonObject:
+        """Return the value of a source that is a JSON object, or {} if it is not known."""
         value: JsonObject = self.sources.get(name) or {}
         return value
 
     def is_active(self, unit: str) -> bool:
-        """Whether a unit is known to run."""
-        return bool(self.maybe("units").get(unit, {}).get("ActiveState") == "active")
+        """Whether a systemd unit is known to be active."""
+        return bool(self.known_object("units").get(unit, {}).get("ActiveState") == "active")
 
     @overload
-    def newer(self, source: Fact[Value], default: Value) -> Value: ...
+    def if_collected(self, source: Fact[Value], default: Value) -> Value: ...
 
     @overload
-    def newer(self, source: str, default: Any) -> Any: ...
+    def if_collected(self, source: str, default: Any) -> Any: ...
 
-    def newer(self, source: Fact[Any] | str, default: Any) -> Any:
-        """Return what a source says, or `default` in facts of a release that did not have it.
+    def if_collected(self, source: Fact[Any] | str, default: Any) -> Any:
+        """Return a source's value, or `default` if the facts are from a release without it.
 
-        Raises NotKnownError if it could not be read.
+        Raises NotKnownError if the source could not be read.
         """
         name = source if isinstance(source, str) else source.name
         if name in self.sources or name in self.unknown:
@@ -136,7 +142,7 @@ class Facts(Mapping[str, Any]):
         return default
 
     def dump(self) -> JsonObject:
-        """Return all of it as one JSON object, which `load` takes back."""
+        """Return all facts as one JSON object, which `load` reads."""
         return {
             "schema_version": SCHEMA_VERSION,
             "sources": dict(sorted(self.sources.items())),
@@ -145,7 +151,7 @@ class Facts(Mapping[str, Any]):
 
     @classmethod
     def load(cls, data: Any) -> Facts:
-        """Read what `dump` made. Raises ValueError, with a sentence, for anything else."""
+        """Read what `dump` returned. Raises ValueError for anything else."""
         if not isinstance(data, dict) or data.get("schema_version") != SCHEMA_VERSION:
             raise ValueError(f"not facts of schema_version {SCHEMA_VERSION}")
         sources = data.get("sources")
@@ -160,54 +166,65 @@ class Facts(Mapping[str, Any]):
 
 @dataclass(frozen=True, kw_only=True)
 class Finding:
-    """One thing that is not as it should be, and what to do about it."""
+    """One problem that a check has found, and what to do about it.
+
+    Checks make findings with `failure`, `warning` and `note`, or directly if they compute the
+    severity.
+    """
 
     cause: str  # one sentence without a full stop, at most 100 characters or so
     code: ReasonCode = ""  # of the step's plan, where a step has caused it
     evidence: tuple[str, ...] = ()  # where it shows: file or command, and the value
-    fix: tuple[str, ...] = ()  # commands, to be copied; none that loses data (see advice.py)
+    fix: tuple[str, ...] = ()  # commands to copy; none may lose data (see safe_advice.py)
     severity: Severity = "fail"
     confidence: Confidence = "proved"  # in the cause
-    explains: Patterns = ()  # checks whose findings follow from it
-    may_pass: bool = False  # within seconds, by itself: until then it is nobody's fault
-    lasts: bool = False  # it does not settle by itself, also on a node that is coming up
-    marks: str = ""  # more words by which a change is known to concern it: see explain.py
-    layer: str = ""  # one of LAYERS, where the fault is in another one than its check
+    explains: CheckPatterns = ()  # checks whose findings follow from it
+    is_transient: bool = False  # it often ends by itself within seconds: `converging` at first
+    is_persistent: bool = False  # it counts even while the node is coming up
+    keywords: str = ""  # more ports, paths and names for correlate.py to match changes with
+    layer: str = ""  # one of LAYERS, if the fault is not in the layer of its check
+
+    @property
+    def commands(self) -> tuple[str, ...]:
+        """The lines of `fix` without their shell comments."""
+        return tuple(_QUOTED_OR_COMMENT.sub(r"\1", line) for line in self.fix)
 
     @property
     def risk(self) -> Risk:
-        """What the commands do to what runs, by the worst of them."""
-        for risk, pattern in RISKS:
-            if any(pattern.search(command) for command in self.fix):
+        """The worst effect that a command of the fix has on running programs."""
+        for risk, pattern in RISK_PATTERNS:
+            if any(pattern.search(command) for command in self.commands):
                 return risk
         return "safe"
 
 
-warning = partial(Finding, severity="warn")
-note = partial(Finding, severity="info")
+failure = partial(Finding, severity="fail")  # something does not work
+warning = partial(Finding, severity="warn")  # the node works, but needs attention
+note = partial(Finding, severity="info")  # for information only
 
 
 @dataclass(frozen=True)
 class Check:
-    """An assertion about a node: `judge` yields a finding for each way in which it does not hold.
+    """An assertion about a node: `judge` yields a finding for each violation of it.
 
     It is skipped while a check that it `requires` has failed.
     """
 
     id: str  # `host.net.route`; its page is docs/diagnose/ID.md
     layer: str  # one of LAYERS
-    about: str  # what holds when all is well: one line for --list
+    description: str  # what is true of a healthy node: one line for --list
     judge: Callable[[Facts], Iterable[Finding]]
     requires: tuple[str, ...] = ()  # ids of checks
-    settles: bool = False  # a node that is coming up may fail it, without anything being wrong
+    is_post_startup: bool = False  # its findings are `converging` while the node is coming up
 
 
-settling = partial(Check, settles=True)
+#: A check that a healthy node may fail until it has come up.
+post_startup_check = partial(Check, is_post_startup=True)
 
 
 @dataclass(frozen=True)
 class Result:
-    """How one check came out; several findings of one check are several results."""
+    """The result of a check. A check with several findings has one result for each."""
 
     check: Check
     status: Status
@@ -215,43 +232,43 @@ class Result:
     reason: str = ""  # why it is unknown, skipped (by which check), explained (by which) or muted
 
     @property
-    def is_wrong(self) -> bool:
-        """Whether the check has found a fault that counts."""
+    def is_fault(self) -> bool:
+        """Whether the status is `fail` or `warn`."""
         return self.status in ("fail", "warn")
 
     @property
-    def explains(self) -> Patterns:
-        """The checks whose findings follow from this one; what does not count explains nothing."""
-        if self.finding is None or not self.is_wrong:
+    def explains(self) -> CheckPatterns:
+        """The checks whose findings follow from this one. Only a fault explains others."""
+        if self.finding is None or not self.is_fault:
             return ()
         return self.finding.explains
 
     @property
     def is_open(self) -> bool:
-        """Whether it stands for itself: not another's consequence, and not muted."""
+        """Whether it is a fault or a crash that is neither explained by another nor muted."""
         return self.status in ("fail", "warn", "crash")
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """All results in the order of blame; the first open one is the cause."""
+    """All results, in the order of LAYERS."""
 
     results: tuple[Result, ...]
     waits_for: str = ""  # what a node that is still coming up waits for
 
     @property
-    def first(self) -> Result | None:
-        """The cause: the first failure, else the first crash, else the first warning.
+    def root_cause(self) -> Result | None:
+        """The first failure, else the first crash, else the first warning.
 
-        A warning of one of the agent's steps that stands before the first failure is the cause,
-        too: what the step has not done yet is missed further down.
+        A warning from one of the agent's steps takes precedence over a failure in a later layer,
+        because that failure follows from what the step has not done yet.
         """
         step_warning = None
         for result in self.results:
             if result.status == "fail":
                 return step_warning or result
-            is_of_step = result.finding is not None and result.finding.layer != ""
-            if result.status == "warn" and is_of_step:
+            is_from_step = result.finding is not None and result.finding.layer != ""
+            if result.status == "warn" and is_from_step:
                 step_warning = step_warning or result
         for status in ("crash", "warn"):
             for result in self.results:
@@ -276,9 +293,15 @@ class Verdict:
 
 
 def matches(check: Check, name: str) -> bool:
-    """Whether `name` means this check: its id, its layer, or a pattern such as `consul.*`."""
+    """Whether `name` selects this check: its id, its layer, or a pattern such as `consul.*`."""
     return name == check.layer or fnmatch.fnmatchcase(check.id, name)
 
 
-def matches_any(check: Check, names: Patterns) -> bool:
+def matches_any(check: Check, names: CheckPatterns) -> bool:
     return any(matches(check, name) for name in names)
+
+
+def join_first(items: Sequence[str], limit: int) -> str:
+    """Join the first items for a message, and count the rest: `a, b, c and 2 more`."""
+    listed = ", ".join(items[:limit])
+    return f"{listed} and {len(items) - limit} more" if len(items) > limit else listed

@@ -1,14 +1,14 @@
-"""Of all that is wrong with a node, what is the cause.
+"""Runs checks on facts, and separates the root cause from its consequences.
 
-`judge` runs the checks on the facts. A broken part often breaks others: a check names the checks
-whose findings follow from its own (`Finding.explains`), or the checks without which it makes no
-sense (`Check.requires`). What is left stands in the order of blame (LAYERS), and the first failure
-there is the cause that `diagnose` names in one line.
+One broken part often breaks others. So a finding names the checks whose findings follow from it
+(`Finding.explains`), and a check names the checks without which it makes no sense
+(`Check.requires`). The remaining findings are sorted by LAYERS, and the first failure among them is
+the cause that `diagnose` prints in its first line.
 
-What the agent has yet to do is missed by nobody: it is `converging` and no failure, on a node that
-is coming up as on one where something has just been damaged. So is what settles by itself.
+Pending work of the agent is `converging`, not a failure, both on a node that is coming up and on
+one where something has just been damaged. So is a fault that is expected to end by itself.
 
-Judging is pure: facts in, verdict out. So a bundle from another machine is judged just as well.
+This module is pure: facts in, verdict out. It works equally on a bundle from another machine.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from dataclasses import replace
 from nodeagent.diagnose.findings import (
     LAYERS,
     Check,
+    CheckPatterns,
     Facts,
-    Finding,
     NotKnownError,
-    Patterns,
     Result,
     Verdict,
+    failure,
     matches_any,
 )
 from nodeagent.diagnose.step_findings import (
-    due_sentence,
-    is_blocked,
-    layers_to_come,
-    layers_to_mend,
+    is_agent_blocked,
+    layers_to_repair,
+    next_agent_change,
+    pending_layers,
 )
 
-_FAILED = ("fail", "converging", "crash")  # what requires such a check cannot be judged
+_FAILED_STATUSES = ("fail", "converging", "crash")  # a check that requires such a one is skipped
 
 
 def judge(
@@ -45,49 +45,54 @@ def judge(
     only: Iterable[str] = (),
     muted: Iterable[str] = (),
 ) -> Verdict:
-    """Judge facts by checks, which stand in the order of blame.
+    """Run checks, which must be in the order of LAYERS, and return the verdict.
 
-    `only` and `muted` are ids, layers or patterns of ids. What the chosen checks require is judged,
-    too, and is among the results where it does not hold. While the node is coming up (source
-    `progress`), what settles by itself is `converging` and nobody's fault.
+    `only` and `muted` are ids, layers or patterns of ids. The checks that the chosen ones require
+    run too, and are among the results if they fail. While the node is coming up (source
+    `progress`), the findings of post-startup checks are `converging`.
     """
     chosen_names = tuple(only)
     muted_names = tuple(muted)
-    progress = facts.maybe("progress")
+    progress = facts.known_object("progress")
 
     chosen_checks = checks
     if chosen_names:
         chosen_checks = [check for check in checks if matches_any(check, chosen_names)]
     chosen_ids = {check.id for check in chosen_checks}
-    needed_ids = _with_required(checks, chosen_ids)
-    needed_checks = [check for check in checks if check.id in needed_ids]
+    required_ids = _with_required_ids(checks, chosen_ids)
+    checks_to_run = [check for check in checks if check.id in required_ids]
 
     results = []
-    for result in _run_all(needed_checks, facts):
-        if result.check.id in chosen_ids or result.status in _FAILED:
+    for result in _run_checks(checks_to_run, facts):
+        if result.check.id in chosen_ids or result.status in _FAILED_STATUSES:
             results.append(result)
-    results = _explained([_counting_if_felt(result, results) for result in results])
-    results = [_muted(result, muted_names) for result in results]
-    results.sort(key=_place_in_blame)
-    waits_for = progress.get("waits_for") or due_sentence(facts) or _passing(results)
+    results = _mark_consequences([_escalate_transient_cause(result, results) for result in results])
+    results = [_mark_if_muted(result, muted_names) for result in results]
+    results.sort(key=_layer_rank)
+    waits_for = progress.get("waits_for") or next_agent_change(facts) or _transient_fault(results)
     return Verdict(tuple(results), str(waits_for))
 
 
-def _passing(results: Iterable[Result]) -> str:
-    """Return what is wrong and may pass by itself, to be waited for; "" for nothing."""
+def _transient_fault(results: Iterable[Result]) -> str:
+    """Return the first transient fault, worded to follow "waits for"; "" if there is none."""
     for result in results:
-        if result.status == "converging" and result.finding is not None and result.finding.may_pass:
-            return f"this to pass: {result.finding.cause}"
+        if (
+            result.status == "converging"
+            and result.finding is not None
+            and result.finding.is_transient
+        ):
+            return f"a transient fault to end: {result.finding.cause}"
     return ""
 
 
-def _place_in_blame(result: Result) -> int:
+def _layer_rank(result: Result) -> int:
+    """Return the index in LAYERS of the finding's layer, which by default is that of its check."""
     own_layer = result.finding.layer if result.finding else ""
     return LAYERS.index(own_layer or result.check.layer)
 
 
-def _with_required(checks: Sequence[Check], chosen_ids: set[str]) -> set[str]:
-    """Return these checks' ids and those of all that they require, which stand before them."""
+def _with_required_ids(checks: Sequence[Check], chosen_ids: set[str]) -> set[str]:
+    """Return these ids, and those of all checks that they require, directly or not."""
     needed_ids = set(chosen_ids)
     for check in reversed(checks):
         if check.id in needed_ids:
@@ -95,31 +100,36 @@ def _with_required(checks: Sequence[Check], chosen_ids: set[str]) -> set[str]:
     return needed_ids
 
 
-def _run_all(checks: Iterable[Check], facts: Facts) -> list[Result]:
-    """Return the results of checks, which stand after those that they require."""
-    is_coming_up = facts.maybe("progress").get("is_coming_up") and not is_blocked(facts)
-    settling_layers = layers_to_come(facts) if is_coming_up else layers_to_mend(facts)
+def _run_checks(checks: Iterable[Check], facts: Facts) -> list[Result]:
+    """Run checks in their order, and skip those that require one that has failed."""
+    is_coming_up = facts.known_object("progress").get("is_coming_up") and not is_agent_blocked(
+        facts
+    )
+    converging_layers = pending_layers(facts) if is_coming_up else layers_to_repair(facts)
     results: list[Result] = []
-    failed: dict[str, str] = {}  # by a check that failed or was skipped: the one that failed first
+    # For each check that failed or was skipped: the id of the check that failed first.
+    failure_by_check: dict[str, str] = {}
     for check in checks:
-        failed_before = [failed[name] for name in check.requires if name in failed]
-        if failed_before:
-            first_failed = failed_before[0]
+        earlier_failures = [
+            failure_by_check[name] for name in check.requires if name in failure_by_check
+        ]
+        if earlier_failures:
+            first_failed = earlier_failures[0]
             results.append(Result(check, "skipped", reason=first_failed))
-            failed[check.id] = first_failed
+            failure_by_check[check.id] = first_failed
             continue
-        results_of_check = _run(check, facts)
-        if check.layer in settling_layers or (check.settles and is_coming_up):
-            results_of_check = [_converging(result) for result in results_of_check]
+        results_of_check = _run_check(check, facts)
+        if check.layer in converging_layers or (check.is_post_startup and is_coming_up):
+            results_of_check = [_as_converging(result) for result in results_of_check]
         else:
-            results_of_check = [_converging_if_new(result) for result in results_of_check]
+            results_of_check = [_as_converging_if_transient(result) for result in results_of_check]
         results += results_of_check
-        if any(result.status in _FAILED for result in results_of_check):
-            failed[check.id] = check.id
+        if any(result.status in _FAILED_STATUSES for result in results_of_check):
+            failure_by_check[check.id] = check.id
     return results
 
 
-def _run(check: Check, facts: Facts) -> list[Result]:
+def _run_check(check: Check, facts: Facts) -> list[Result]:
     """Return a result for each finding of a check, or one that says why there is none."""
     results = []
     try:
@@ -131,7 +141,7 @@ def _run(check: Check, facts: Facts) -> list[Result]:
     except Exception as error:  # noqa: BLE001  a check that crashes must not hide the others
         exception = f"{type(error).__name__}: {error}"
         last_lines = traceback.format_exc().splitlines()[-6:]
-        crash = Finding(
+        crash = failure(
             cause=f"this check crashed, which is a bug in nodeagent: {exception}",
             evidence=tuple(last_lines),
         )
@@ -139,69 +149,71 @@ def _run(check: Check, facts: Facts) -> list[Result]:
     return results or [Result(check, "ok")]
 
 
-def _converging(result: Result) -> Result:
-    """What is wrong only because the node is still coming up is no failure."""
-    lasts = result.finding is not None and result.finding.lasts
-    if result.is_wrong and not lasts:
+def _as_converging(result: Result) -> Result:
+    """Turn a failure or a warning into `converging`, unless its finding is persistent."""
+    is_persistent = result.finding is not None and result.finding.is_persistent
+    if result.is_fault and not is_persistent:
         return replace(result, status="converging")
     return result
 
 
-def _converging_if_new(result: Result) -> Result:
-    """What has only begun, and often passes, is no failure yet."""
-    if result.finding is not None and result.finding.may_pass:
-        return _converging(result)
+def _as_converging_if_transient(result: Result) -> Result:
+    """Turn a failure or a warning into `converging` if its finding is transient."""
+    if result.finding is not None and result.finding.is_transient:
+        return _as_converging(result)
     return result
 
 
-def _counting_if_felt(result: Result, results: Sequence[Result]) -> Result:
-    """What may pass is the cause all the same where something that follows from it has failed."""
+def _escalate_transient_cause(result: Result, results: Sequence[Result]) -> Result:
+    """Give a transient finding its severity back if a later check has failed because of it."""
     finding = result.finding
-    if finding is None or result.status != "converging" or not finding.may_pass:
+    if finding is None or result.status != "converging" or not finding.is_transient:
         return result
     cause = replace(result, status=finding.severity)
     later = results[results.index(result) :]
-    is_felt = any(other.status == "fail" and _explains(cause, other) for other in later)
-    return cause if is_felt else result
+    has_caused_failure = any(
+        other.status == "fail" and _is_cause_of(cause, other) for other in later
+    )
+    return cause if has_caused_failure else result
 
 
-def _explained(results: list[Result]) -> list[Result]:
-    """What another finding explains is its consequence, and no cause itself."""
-    results_now = list(results)
+def _mark_consequences(results: list[Result]) -> list[Result]:
+    """Return the results, with the status `explained` for each that follows from another."""
+    marked = list(results)
     for position, cause in enumerate(results):
-        if not cause.explains or results_now[position].status == "explained":
+        if not cause.explains or marked[position].status == "explained":
             continue
         cause_id = cause.check.id
-        for other_position, other in enumerate(results_now):
-            if _explains(cause, other):
+        for other_position, other in enumerate(marked):
+            if _is_cause_of(cause, other):
                 consequence = replace(other, status="explained", reason=cause_id)
-                results_now[other_position] = consequence
-    return results_now
+                marked[other_position] = consequence
+    return marked
 
 
-def _explains(cause: Result, other: Result) -> bool:
-    """Whether `other` follows from `cause`. A warning explains no failure.
+def _is_cause_of(cause: Result, other: Result) -> bool:
+    """Whether `other` follows from `cause`. A warning never explains a failure.
 
-    Of two that explain each other the one that names the other by its id, and not by a pattern
-    alone, is the cause; else the one that is blamed first.
+    If two results explain each other, the cause is the one that names the other by its exact id,
+    and not only by a pattern. Otherwise it is the earlier one.
     """
     cause_id = cause.check.id
     other_id = other.check.id
-    if not other.is_wrong or cause_id == other_id:
+    if not other.is_fault or cause_id == other_id:
         return False
     if cause.status == "warn" and other.status == "fail":
         return False
-    is_placed = other.finding is not None and other.finding.layer != ""
-    if is_placed and _place_in_blame(cause) > _place_in_blame(other):
-        return False  # the agent's step that says so comes before what this check is about
-    is_named = cause_id in other.explains
+    is_from_step = other.finding is not None and other.finding.layer != ""
+    if is_from_step and _layer_rank(cause) > _layer_rank(other):
+        return False  # the step's fault is in an earlier layer than the supposed cause
+    is_named_by_other = cause_id in other.explains
     names_other = other_id in cause.explains
-    if is_named and not names_other:
+    if is_named_by_other and not names_other:
         return False
     return matches_any(other.check, cause.explains)
 
 
-def _muted(result: Result, names: Patterns) -> Result:
+def _mark_if_muted(result: Result, names: CheckPatterns) -> Result:
     if result.is_open and matches_any(result.check, names):
         return replace(result, status="muted", reason="muted in the spec")
     return result

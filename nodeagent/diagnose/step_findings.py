@@ -1,6 +1,6 @@
-"""What is to be learnt from the agent's steps: how they stand, and what is still to be changed.
+"""Derives findings from the agent's steps: their states, and the changes that are pending.
 
-Checks use it, and so does judge.py: what the agent has yet to do, nobody has done wrong.
+Checks use this module. So does root_cause.py, because pending work of the agent is not a fault.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts.preconditions import STATUS
 from nodeagent.diagnose.facts.steps import STEPS, StepRow
 from nodeagent.diagnose.facts.units import AGENT
-from nodeagent.diagnose.findings import LAYERS, Facts, Finding, Patterns, note
+from nodeagent.diagnose.findings import LAYERS, CheckPatterns, Facts, Finding, failure, note
 
-# Where the fault is that a step reports. Of two findings in one layer, that of a check comes first.
+# The layer of a fault that each step reports. Within a layer, the finding of a check comes first.
 STEP_LAYERS = {
     "role": "run",
     "identity": "host",
@@ -40,156 +40,167 @@ STEP_LAYERS = {
     "drain": "swarm",
     "room": "use",
 }
-#: What a check wants to hear from a step: reason codes, and files or directories that are due to be
-#: changed. Without any, it wants to hear everything.
-About = tuple[ReasonCode | Path, ...]
-MAX_CAUSE = 160  # characters; the evidence has all of a step's sentence
-_TO_COME = ("changing", "due", "held")  # states of a step that has something to do, and will
+#: Selects results of a step by their reason code, or by the file or directory that is due to be
+#: changed. An empty filter selects all.
+StepFilter = tuple[ReasonCode | Path, ...]
+MAX_CAUSE_LENGTH = 160  # characters; the evidence has the step's whole message
+_PENDING_STATES = ("changing", "due", "held")  # of a step whose work the agent has yet to do
 
 
 def all_steps(facts: Facts) -> list[StepRow]:
-    """Return the steps as they are now; where they could not be asked, as the agent said last."""
+    """Return the steps' current results, or else those in the agent's last status."""
     steps = facts.known(STEPS)
-    return _steps_of_status(facts) if steps is None else steps
+    return _steps_from_status(facts) if steps is None else steps
 
 
-def _steps_of_status(facts: Facts) -> list[StepRow]:
+def _steps_from_status(facts: Facts) -> list[StepRow]:
     status = facts.known(STATUS) or {}
     steps = []
     for name, step in (status.get("steps") or {}).items():
-        row = StepRow(name=name, state=step["state"], code=step.get("code", ""))
-        steps.append(row | {"sentence": step.get("sentence", ""), "fix": step.get("fix", "")})
+        result = StepRow(name=name, state=step["state"], code=step.get("code", ""))
+        steps.append(result | {"sentence": step.get("sentence", ""), "fix": step.get("fix", "")})
     return steps
 
 
 def find_step(facts: Facts, name: str) -> StepRow:
-    """Return how a step stands: its `state` and its `sentence`; {} if it has not been asked."""
-    for each in all_steps(facts):
-        if each["name"] == name:
-            return each
+    """Return the result of the step with this name; {} if there is none."""
+    for step in all_steps(facts):
+        if step["name"] == name:
+            return step
     return {}
 
 
 def step_findings(
-    facts: Facts, name: str, about: About = (), explains: Patterns = ()
+    facts: Facts, name: str, step_filter: StepFilter = (), explains: CheckPatterns = ()
 ) -> Iterator[Finding]:
-    """Yield the `step_finding`, or a note that the step could not be asked."""
+    """Yield the `step_finding`, or a note that the step is held up by an earlier one."""
     step = find_step(facts, name)
     if step.get("state") == "held":
         yield note(cause=f"not checked: the step {name} comes {step['sentence']}")
-    finding = step_finding(facts, name, about, explains)
+    finding = step_finding(facts, name, step_filter, explains)
     if finding:
         yield finding
 
 
 def step_finding(
-    facts: Facts, name: str, about: About, explains: Patterns = (), *, is_broken: bool = False
+    facts: Facts,
+    name: str,
+    step_filter: StepFilter,
+    explains: CheckPatterns = (),
+    *,
+    is_broken: bool = False,
 ) -> Finding | None:
-    """Return what a step is blocked by or has to change, if it is `about` one of these.
+    """Return a finding if the step is blocked or has a change due, and the filter selects that.
 
-    A change counts where no agent is going to make it: as a warning, unless something `is_broken`
-    without it. What a step waits for, and what fails, often passes: that is left to ag.status.
+    A due change counts only if no agent is going to make it. It is a warning, or a failure if the
+    caller knows that something `is_broken` without it. A step that waits or fails often recovers by
+    itself, so that is left to the check ag.status.
     """
     step = find_step(facts, name)
-    if step.get("state") not in ("blocked", "due") or not _is_about(step, about):
+    if step.get("state") not in ("blocked", "due") or not _is_selected(step, step_filter):
         return None
     evidence = (f"nodeagent plan: {name}: {step['sentence']}",)
     if step["state"] == "blocked":
-        return Finding(
-            cause=textwrap.shorten(step["sentence"], MAX_CAUSE, placeholder="…"),
+        return failure(
+            cause=textwrap.shorten(step["sentence"], MAX_CAUSE_LENGTH, placeholder="…"),
             code=step.get("code", ""),
             evidence=evidence,
             fix=(step["fix"],) if step["fix"] else (),
             explains=("ag.status", *explains),
-            lasts=_is_at_work(facts),  # before the agent's start, it may only lack the network
+            # Before the agent has started, the step may only be missing the network.
+            is_persistent=_is_agent_working(facts),
         )
     cause = f"the agent has yet to {step['sentence']}"
     return Finding(
-        cause=textwrap.shorten(cause, MAX_CAUSE, placeholder="…"),
+        cause=textwrap.shorten(cause, MAX_CAUSE_LENGTH, placeholder="…"),
         code=step.get("code", ""),
         evidence=evidence,
-        fix=(wake_agent(facts),),
+        fix=(wake_agent_command(facts),),
         severity="fail" if is_broken else "warn",
         explains=("ag.status", *explains),
-        may_pass=_is_at_work(facts),
-        layer=STEP_LAYERS.get(name, "") if is_paused(facts) else "",
+        is_transient=_is_agent_working(facts),
+        layer=STEP_LAYERS.get(name, "") if is_agent_paused(facts) else "",
     )
 
 
-def _is_about(step: StepRow, about: About) -> bool:
-    if not about or step.get("code") in about:
+def _is_selected(step: StepRow, step_filter: StepFilter) -> bool:
+    if not step_filter or step.get("code") in step_filter:
         return True
     subject = Path(step.get("subject", ""))
-    return any(isinstance(each, Path) and subject.is_relative_to(each) for each in about)
+    return any(isinstance(each, Path) and subject.is_relative_to(each) for each in step_filter)
 
 
-def wake_agent(facts: Facts) -> str:
-    """Return what has the agent make another round now, and put right what it has written."""
-    return "nodeagent resume" if is_paused(facts) else f"systemctl restart {paths.AGENT_UNIT}"
+def wake_agent_command(facts: Facts) -> str:
+    """Return the command that makes the agent run a round now, and so repair its own files."""
+    return "nodeagent resume" if is_agent_paused(facts) else f"systemctl restart {paths.AGENT_UNIT}"
 
 
-def is_paused(facts: Facts) -> bool:
+def is_agent_paused(facts: Facts) -> bool:
     agent = facts.known(AGENT) or {}
     return agent.get("is_paused", False)
 
 
-def is_blocked(facts: Facts) -> bool:
-    """Whether the agent cannot go on before an operator has acted: such a node is not coming up.
+def is_agent_blocked(facts: Facts) -> bool:
+    """Whether the agent cannot continue until an operator acts. Such a node is not coming up.
 
-    Before the agent's start, a step may only lack what is not up yet, such as the network.
+    Before the agent has started, a blocked step does not count: it may only be missing something
+    that is not up yet, such as the network.
     """
-    return _is_at_work(facts) and any(step["state"] == "blocked" for step in all_steps(facts))
+    return _is_agent_working(facts) and any(step["state"] == "blocked" for step in all_steps(facts))
 
 
-def is_yet_to_come(facts: Facts, name: str) -> bool:
-    """Whether the agent is at work, and has something to do before this step is done.
+def is_step_pending(facts: Facts, name: str) -> bool:
+    """Whether the agent is working, and has yet to finish this step.
 
-    What the step is to write may then be missing or old, and that is nobody's fault. Nor is it
-    known to be done where the time for the steps ran out before it was asked.
+    The files that the step writes may then be missing or stale, which is not a fault. A step also
+    counts as pending if the query of the steps timed out before it reached this one.
     """
     step = find_step(facts, name)
-    is_unasked = not step and any(each["state"] == "unknown" for each in all_steps(facts))
-    return _is_at_work(facts) and (is_unasked or step.get("state") in _TO_COME)
+    has_timed_out = not step and any(each["state"] == "unknown" for each in all_steps(facts))
+    return _is_agent_working(facts) and (has_timed_out or step.get("state") in _PENDING_STATES)
 
 
-def layers_to_come(facts: Facts) -> tuple[str, ...]:
-    """Return the layers in which the agent has yet to do something, and those that need them."""
+def pending_layers(facts: Facts) -> tuple[str, ...]:
+    """Return the first layer in which the agent has pending work, and all later layers."""
     steps = all_steps(facts)
-    # The agent has not begun; or the machine is too busy for the steps to answer in time.
+    # The agent has not started, or the machine is too busy for the steps to answer in time.
     if not steps or steps[-1]["state"] == "unknown":
         return LAYERS[LAYERS.index("unit") :]
-    return _layers_from({step["name"] for step in steps if step["state"] in _TO_COME})
+    return _layers_from_first_of(
+        {step["name"] for step in steps if step["state"] in _PENDING_STATES}
+    )
 
 
-def layers_to_mend(facts: Facts) -> tuple[str, ...]:
-    """Return the layers in which the agent will put something right in its next round.
+def layers_to_repair(facts: Facts) -> tuple[str, ...]:
+    """Return the first layer that the agent will repair in its next round, and all later layers.
 
-    By its own last word all was done there, so it has not seen it yet. What is wrong in the layers
-    behind them may follow from that.
+    A step that is due now but done in the agent's last status has a fault that the agent has not
+    seen yet. Faults in later layers may follow from it.
     """
-    if not _is_at_work(facts):
+    if not _is_agent_working(facts):
         return ()
-    was_done = {step["name"] for step in _steps_of_status(facts) if step["state"] == "done"}
+    was_done = {step["name"] for step in _steps_from_status(facts) if step["state"] == "done"}
     is_due = {step["name"] for step in all_steps(facts) if step["state"] == "due"}
-    return _layers_from(was_done & is_due)
+    return _layers_from_first_of(was_done & is_due)
 
 
-def _layers_from(steps: set[str]) -> tuple[str, ...]:
-    """Return the first layer that one of these steps is in, and all behind it."""
-    places = [LAYERS.index(STEP_LAYERS[name]) for name in steps if name in STEP_LAYERS]
-    return LAYERS[min(places) :] if places else ()
+def _layers_from_first_of(steps: set[str]) -> tuple[str, ...]:
+    """Return the earliest layer of these steps, and all later layers."""
+    ranks = [LAYERS.index(STEP_LAYERS[name]) for name in steps if name in STEP_LAYERS]
+    return LAYERS[min(ranks) :] if ranks else ()
 
 
-def due_sentence(facts: Facts) -> str:
-    """Return what the agent is to do in its next round; "" for nothing, or if it will not."""
-    if not _is_at_work(facts):
+def next_agent_change(facts: Facts) -> str:
+    """Return the agent's next change, worded to follow "waits for"; "" if it will make none."""
+    if not _is_agent_working(facts):
         return ""
     for step in all_steps(facts):
-        # `room` has something to note after each new image, and the node is no worse for that.
+        # Image garbage collection (`room`) records each new image, which is nothing to wait for.
         if step["state"] == "due" and step["name"] not in ("install", "room"):
             return f"the agent to {step['sentence']}"
     return ""
 
 
-def _is_at_work(facts: Facts) -> bool:
-    return facts.is_active(paths.AGENT_UNIT) and not is_paused(facts)
+def _is_agent_working(facts: Facts) -> bool:
+    """Whether the agent runs and is not paused."""
+    return facts.is_active(paths.AGENT_UNIT) and not is_agent_paused(facts)

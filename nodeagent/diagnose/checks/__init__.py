@@ -1,9 +1,9 @@
-"""Every check of `diagnose`, in the order of blame, and every source of facts they judge.
+"""Lists every check of `diagnose`, causes before consequences, and every source of facts.
 
-Of two failures the one that stands further up is taken for the cause, unless a finding says that it
-explains the other. The order of modules here has to be that of LAYERS in diagnose/findings.py.
+Of two failures, the earlier one in CHECKS is taken for the cause, unless a finding says that it
+explains the other. The order of the modules here must be that of LAYERS in diagnose/findings.py.
 
-The sources have no order: all are read at the same time.
+The order of the sources does not matter: all are read concurrently.
 """
 
 from typing import Any
@@ -27,38 +27,38 @@ from nodeagent.diagnose.checks import (
     units,
 )
 from nodeagent.diagnose.facts import Source, active_probes, baseline_diff, engine_config, workloads
-from nodeagent.diagnose.facts import boltdb_files as databases_facts
+from nodeagent.diagnose.facts import boltdb_files as boltdb_facts
 from nodeagent.diagnose.facts import consul as consul_facts
-from nodeagent.diagnose.facts import consul_cluster as peers_facts
+from nodeagent.diagnose.facts import consul_cluster as consul_cluster_facts
 from nodeagent.diagnose.facts import engine as engine_facts
 from nodeagent.diagnose.facts import host as host_facts
 from nodeagent.diagnose.facts import network as network_facts
 from nodeagent.diagnose.facts import overlay as overlay_facts
 from nodeagent.diagnose.facts import packages as packages_facts
-from nodeagent.diagnose.facts import preconditions as run_facts
-from nodeagent.diagnose.facts import service_dns as task_names_facts
-from nodeagent.diagnose.facts import service_registration as containers_facts
+from nodeagent.diagnose.facts import preconditions as precondition_facts
+from nodeagent.diagnose.facts import service_dns as service_dns_facts
+from nodeagent.diagnose.facts import service_registration as registration_facts
 from nodeagent.diagnose.facts import steps as steps_facts
 from nodeagent.diagnose.facts import swarm as swarm_facts
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
 SOURCES: tuple[Source[Any], ...] = (
-    *run_facts.SOURCES,
+    *precondition_facts.SOURCES,
     *steps_facts.SOURCES,
     *host_facts.SOURCES,
     *packages_facts.SOURCES,
-    *databases_facts.SOURCES,
+    *boltdb_facts.SOURCES,
     *network_facts.SOURCES,
     *units_facts.SOURCES,
     *consul_facts.SOURCES,
-    *peers_facts.SOURCES,
-    *containers_facts.SOURCES,
+    *consul_cluster_facts.SOURCES,
+    *registration_facts.SOURCES,
     *engine_config.SOURCES,
     *engine_facts.SOURCES,
     *swarm_facts.SOURCES,
     *overlay_facts.SOURCES,
-    *task_names_facts.SOURCES,
+    *service_dns_facts.SOURCES,
     *baseline_diff.SOURCES,
     *active_probes.SOURCES,
     *workloads.SOURCES,

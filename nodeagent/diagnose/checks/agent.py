@@ -1,10 +1,10 @@
-"""Checks of the agent: whether it does its work, and what it says where it cannot.
+"""Checks that the agent does its work, and reports what it says when it cannot.
 
-The agent writes its status as it goes through its steps, and some of these read it. The others
-judge what it cannot say itself: that it hangs or is missing, or that anybody can read its keys.
+The agent writes its status as it goes through its steps, and some of these checks read that. The
+others find what it cannot report itself: that it hangs or is missing, or that its keys are exposed.
 
-They come last in the order of blame. An agent that waits is nearly always the consequence of
-something that an earlier check has found and explains; ag.status speaks where nothing else did.
+They come late in the order of checks. An agent that waits is nearly always the consequence of
+something that an earlier check has found, so ag.status reports only what nothing else explains.
 """
 
 from __future__ import annotations
@@ -16,41 +16,53 @@ from nodeagent.diagnose.facts import since_boot_s
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC, STATUS, UNITS, AgentStatus
 from nodeagent.diagnose.facts.steps import STEPS, StepRow
 from nodeagent.diagnose.facts.units import AGENT, CHANGEABLE, PRIVATE, UNIT_LOGS
-from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.step_findings import STEP_LAYERS, all_steps, is_paused
+from nodeagent.diagnose.findings import (
+    Check,
+    Facts,
+    Finding,
+    failure,
+    note,
+    post_startup_check,
+    warning,
+)
+from nodeagent.diagnose.step_findings import STEP_LAYERS, all_steps, is_agent_paused
 
-SETTLED_S = 60.0  # `install` restarts the agent by then
-STUCK_S = 120.0  # for as long the agent may wait for the same thing
-SILENT_S = 90.0  # WatchdogSec= is 60, and ending it takes a while
+INSTALL_RESTART_S = 60.0  # `install` restarts the agent within this time
+MAX_STUCK_S = 120.0  # how long the agent may wait for the same thing
+MAX_WATCHDOG_SILENCE_S = 90.0  # WatchdogSec= is 60, and killing the agent takes a while
 
 
-def _unit(facts: Facts) -> dict[str, str]:
+def _agent_unit(facts: Facts) -> dict[str, str]:
+    """Return the systemd properties of the agent's unit."""
     return facts[UNITS].get(paths.AGENT_UNIT, {})
 
 
-def _runs(facts: Facts) -> bool:
-    return _unit(facts).get("ActiveState") == "active"
+def _is_agent_active(facts: Facts) -> bool:
+    return _agent_unit(facts).get("ActiveState") == "active"
 
 
-def _program(facts: Facts) -> Iterator[Finding]:
-    """systemd reports both as the exit status 203 of the unit, which says little."""
+def _check_program(facts: Facts) -> Iterator[Finding]:
+    """Find a launcher that is missing or not executable, which systemd only shows as status 203."""
     agent = facts[AGENT]
     if not agent["has_program"]:
-        yield Finding(
+        yield failure(
             cause=f"the program is not there: {paths.LAUNCHER} is missing",
             fix=("nodeagent install",),
             explains=("unit.agent", "ag.*"),
         )
     elif not agent["is_executable"]:
-        yield Finding(
+        yield failure(
             cause=f"{paths.LAUNCHER} cannot be executed",
             fix=(f"chmod 755 {paths.LAUNCHER}", "systemctl restart nodeagent"),
             explains=("unit.agent", "ag.*"),
         )
 
 
-def _secrets(facts: Facts) -> Iterator[Finding]:
-    """Whoever can read one of these files can join the cluster, or read all that it holds."""
+def _check_secrets(facts: Facts) -> Iterator[Finding]:
+    """Find files with keys that other users can read, or that do not belong to root.
+
+    Whoever can read one of them can join the cluster, or read all of its data.
+    """
     spec_directory = str(paths.SPEC.parent)
     readable = {}
     foreign = []
@@ -63,21 +75,21 @@ def _secrets(facts: Facts) -> Iterator[Finding]:
         if rights_of_others and not is_listed_only:
             readable[path] = mode
     if readable:
-        yield Finding(
+        yield failure(
             cause=f"{next(iter(readable))} can be read by users other than root: it holds keys",
             evidence=tuple(f"stat {path}: mode {mode:o}" for path, mode in readable.items()),
             fix=tuple(f"chmod go= {path}" for path in readable),
             explains=("ag.status",),
         )
     elif foreign:
-        yield Finding(
+        yield failure(
             cause=f"{foreign[0]} does not belong to root",
             fix=tuple(f"chown root: {path}" for path in foreign),
         )
 
 
-def _paused(facts: Facts) -> Iterator[Finding]:
-    """For information only: somebody asked for it with `nodeagent pause`."""
+def _check_paused(facts: Facts) -> Iterator[Finding]:
+    """Note that somebody has paused the agent with `nodeagent pause`."""
     reason = facts[STATUS].get("paused")
     if reason:
         yield note(
@@ -86,16 +98,16 @@ def _paused(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _lock(facts: Facts) -> Iterator[Finding]:
+def _check_lock(facts: Facts) -> Iterator[Finding]:
     """Find another process that has the agent's lock while the agent waits for it.
 
     Commands such as `nodeagent apply` take the lock for a round, so that alone is no fault.
     """
     holder = facts[AGENT]["lock_holder"]
-    agent_pid = int(_unit(facts).get("MainPID") or 0)
+    agent_pid = int(_agent_unit(facts).get("MainPID") or 0)
     is_waiting = facts[STATUS].get("code") == "locked-by-other-process"
     if is_waiting and holder and holder["pid"] != agent_pid:
-        yield Finding(
+        yield failure(
             cause=f"process {holder['pid']} holds the agent's lock: {holder['command'][:60]}",
             evidence=(f"/proc/locks: {paths.LOCK}",),
             fix=(f"ps -fp {holder['pid']}",),
@@ -103,96 +115,98 @@ def _lock(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _silent(facts: Facts) -> Iterator[Finding]:
-    """The status file is in /run, so there is none after a boot until the agent writes it."""
-    if _runs(facts) and not facts[STATUS]:
-        yield Finding(
+def _check_status_written(facts: Facts) -> Iterator[Finding]:
+    """Find an agent that runs but has written no status file. That is in /run, so none is stale."""
+    if _is_agent_active(facts) and not facts[STATUS]:
+        yield failure(
             cause="the agent runs and has written no status since this machine booted",
             evidence=(f"{paths.STATUS} is not there",),
             fix=("journalctl -b -u nodeagent",),
         )
 
 
-def _files(facts: Facts) -> Iterator[Finding]:
-    """Find what was changed in the files that `install` has written, and who else could do that."""
-    steps: list[StepRow] = facts.newer(STEPS.name, [])
+def _check_installed_files(facts: Facts) -> Iterator[Finding]:
+    """Find files of `install` that were changed, and those that other users could change."""
+    steps: list[StepRow] = facts.if_collected(STEPS.name, [])
     for step in steps:
         if step["name"] == "install":
-            yield Finding(
+            yield failure(
                 cause=f"a file of nodeagent's own is not as it was installed: {step['sentence']}",
-                evidence=("nodeagent install puts it right, and leaves spec and state alone",),
+                evidence=("nodeagent install repairs it, and leaves spec and state alone",),
                 fix=(step["fix"],),
                 explains=("unit.network", "unit.agent", "unit.systemengine", "unit.consul"),
-                lasts=True,
-                layer="host",  # a unit that is empty is masked for systemd, for one
+                is_persistent=True,
+                layer="host",  # for example, systemd treats an empty unit file as masked
             )
-    for path, (mode, owner) in facts.newer(CHANGEABLE.name, {}).items():
+    for path, (mode, owner) in facts.if_collected(CHANGEABLE.name, {}).items():
         fix = f"chown root:root {path}" if owner else f"chmod go-w {path}"
-        # A warning: where a group has root alone, 0664 is harmless and common.
+        # Only a warning: mode 0664 is common, and harmless if root is the group's only member.
         yield warning(
             cause=f"{path} can be changed by users other than root",
             evidence=(f"stat {path}: mode {mode:o}, uid {owner}",),
             fix=(fix,),
-            lasts=True,
+            is_persistent=True,
         )
 
 
-def _status(facts: Facts) -> Iterator[Finding]:
-    """Report the first step that does not get on, in the step's own words.
+def _check_status(facts: Facts) -> Iterator[Finding]:
+    """Report the first step that makes no progress, with the step's own message.
 
-    What blocks needs an operator, so it is reported at once. What a step waits for, or what failed,
-    may pass: it is reported when the agent's last status shows that it has lasted.
+    A blocked step needs an operator, so it is reported at once. Waiting and failing may be
+    transient, so they are reported only when the agent's last status shows that they have
+    persisted.
     """
-    steps = _open_steps(facts)
+    steps = _unfinished_steps(facts)
     for step in steps:
         if step["state"] == "blocked":
-            if step["name"] == "secrets" and any(_secrets(facts)):
-                return  # that check says the same, and how to mend it
-            yield Finding(
+            if step["name"] == "secrets" and any(_check_secrets(facts)):
+                return  # ag.secrets reports the same, with a fix
+            yield failure(
                 cause=f"blocked at {step['name']}: {step['sentence']}"[:200],
-                evidence=("nodeagent plan", *_origin(facts, step["name"])),
+                evidence=("nodeagent plan", *_role_evidence(facts, step["name"])),
                 fix=(step["fix"],) if step["fix"] else (),
-                lasts=_runs(facts),  # before the agent's start, it may only lack the network
+                # Before the agent has started, the step may only be missing the network.
+                is_persistent=_is_agent_active(facts),
                 layer=STEP_LAYERS.get(step["name"], ""),
             )
             return
-    if is_paused(facts):
-        yield from _due_on_paused_node(steps)
+    if is_agent_paused(facts):
+        yield from _check_due_while_paused(steps)
         return
     status = facts[STATUS]
     if status.get("state") in (None, "ready", "paused"):
         return
-    stuck_s = _stuck_s(status, facts[CLOCK]["now"])
-    if stuck_s > STUCK_S:
-        open_steps = [
+    stuck_s = _seconds_without_progress(status, facts[CLOCK]["now"])
+    if stuck_s > MAX_STUCK_S:
+        step_lines = [
             f"step {step['name']}: {step['state']}: {step['sentence']}"[:200] for step in steps
         ]
-        sentence = status.get("sentence", "")
+        message = status.get("sentence", "")
         if steps:
-            sentence = f"{steps[0]['state']} at {steps[0]['name']}: {steps[0]['sentence']}"
-        yield Finding(
-            cause=f"cause unknown; for {stuck_s:.0f} s the agent says: {sentence}"[:200],
-            evidence=(*open_steps, *_last_words(facts)),
+            message = f"{steps[0]['state']} at {steps[0]['name']}: {steps[0]['sentence']}"
+        yield failure(
+            cause=f"cause unknown; for {stuck_s:.0f} s the agent says: {message}"[:200],
+            evidence=(*step_lines, *_last_log_lines(facts)),
             fix=("journalctl -b -u nodeagent", "nodeagent plan"),
             confidence="possible",
         )
 
 
-def _last_words(facts: Facts) -> list[str]:
-    """Return the last line of each daemon that does not run."""
+def _last_log_lines(facts: Facts) -> list[str]:
+    """Return the last log line of each daemon that does not run."""
     logs = facts.known(UNIT_LOGS) or {}
     return [f"{unit}: {lines[-1]}"[:200] for unit, lines in logs.items() if lines]
 
 
-def _origin(facts: Facts, step: str) -> tuple[str, ...]:
-    """Return what has the agent take the step `role`: only a changed spec does."""
+def _role_evidence(facts: Facts, step: str) -> tuple[str, ...]:
+    """Return the spec's role as evidence for the step `role`, which only a changed spec causes."""
     if step == "role":
         return (f"{paths.SPEC}: role: {facts[SPEC].get('role')}",)
     return ()
 
 
-def _due_on_paused_node(steps: list[StepRow]) -> Iterator[Finding]:
-    """A paused agent leaves the node as it is, so what is not as it should be stays like that."""
+def _check_due_while_paused(steps: list[StepRow]) -> Iterator[Finding]:
+    """Warn of the first due step, because a paused agent will not make its change."""
     if steps and steps[0]["state"] == "due":
         name = steps[0]["name"]
         yield warning(
@@ -203,35 +217,35 @@ def _due_on_paused_node(steps: list[StepRow]) -> Iterator[Finding]:
         )
 
 
-def _open_steps(facts: Facts) -> list[StepRow]:
+def _unfinished_steps(facts: Facts) -> list[StepRow]:
     """Return the steps that are neither done nor held."""
-    open_steps = []
+    unfinished = []
     for step in all_steps(facts):
         if step["state"] not in ("done", "held") and step["name"] != "install":
-            open_steps.append(step)
-    return open_steps
+            unfinished.append(step)
+    return unfinished
 
 
-def _stuck_s(status: AgentStatus, now: float) -> float:
-    """Return for how long the agent has not got on, by its status."""
+def _seconds_without_progress(status: AgentStatus, now: float) -> float:
+    """Return for how long the agent has made no progress, according to its status."""
     updated_at = float(status.get("updated") or 0)
     if status.get("ready_s") is not None:
         return now - updated_at
-    # It never got there, and what it waits for may change all the time.
+    # It has never been ready, and may keep updating its status without making progress.
     began_at = float(status.get("began") or 0)
     return now - min(updated_at, began_at)
 
 
-def _watchdog(facts: Facts) -> Iterator[Finding]:
-    """Find an agent that hangs, and that systemd has not ended.
+def _check_watchdog(facts: Facts) -> Iterator[Finding]:
+    """Find an agent that hangs, and that systemd has not killed.
 
-    The agent tells systemd regularly that it is alive. The unit's WatchdogSec= has systemd end it
-    when it does not; here neither has happened.
+    The agent pings systemd's watchdog regularly, and the unit's WatchdogSec= has systemd kill it
+    when it stops. Here neither has happened.
     """
-    last_sign_s = since_boot_s(_unit(facts), "Watchdog")
-    silent_s = facts[CLOCK]["uptime_s"] - last_sign_s
-    if _runs(facts) and last_sign_s and silent_s > SILENT_S:
-        yield Finding(
+    last_ping_s = since_boot_s(_agent_unit(facts), "Watchdog")
+    silent_s = facts[CLOCK]["uptime_s"] - last_ping_s
+    if _is_agent_active(facts) and last_ping_s and silent_s > MAX_WATCHDOG_SILENCE_S:
+        yield failure(
             cause=f"the agent hangs: no watchdog signal for {silent_s:.0f} s",
             evidence=(f"systemctl show {paths.AGENT_UNIT}: WatchdogTimestampMonotonic",),
             fix=("systemctl restart nodeagent",),
@@ -239,18 +253,18 @@ def _watchdog(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _version(facts: Facts) -> Iterator[Finding]:
-    """Compare when the program was written with when the agent's process began.
+def _check_version(facts: Facts) -> Iterator[Finding]:
+    """Find an agent whose process is older than the installed program.
 
-    `install` writes the program only if it is another one, and restarts the agent then. So a
-    program that is much younger than the process has not been started.
+    `install` writes the program only if it differs, and then restarts the agent. So a program that
+    is much newer than the process has not been started.
     """
     clock = facts[CLOCK]
     booted_at = clock["now"] - clock["uptime_s"]
-    began_at = booted_at + since_boot_s(_unit(facts), "ExecMainStart")
+    began_at = booted_at + since_boot_s(_agent_unit(facts), "ExecMainStart")
     installed_at = facts[AGENT]["installed"]
-    is_settled = clock["now"] - installed_at > SETTLED_S
-    if _runs(facts) and installed_at > began_at + SETTLED_S and is_settled:
+    is_install_over = clock["now"] - installed_at > INSTALL_RESTART_S
+    if _is_agent_active(facts) and installed_at > began_at + INSTALL_RESTART_S and is_install_over:
         age_s = installed_at - began_at
         yield warning(
             cause="the agent runs an older program than the one that is installed",
@@ -261,13 +275,20 @@ def _version(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
-    settling("ag.program", "agent", "the program is in place", _program),
-    Check("ag.files", "agent", "nodeagent's own files are as they were installed", _files),
-    Check("ag.secrets", "agent", "only root can read keys", _secrets),
-    Check("ag.lock", "agent", "no other process holds the agent's lock", _lock),
-    Check("ag.watchdog", "agent", "the agent signals its watchdog", _watchdog),
-    Check("ag.version", "agent", "the agent runs the program that is installed", _version),
-    settling("ag.silent", "agent", "the agent has written its status", _silent),
-    settling("ag.status", "agent", "the agent reports no problem", _status),
-    Check("ag.paused", "agent", "the agent is not paused", _paused),
+    post_startup_check("ag.program", "agent", "the program is in place", _check_program),
+    Check(
+        "ag.files",
+        "agent",
+        "nodeagent's own files are as they were installed",
+        _check_installed_files,
+    ),
+    Check("ag.secrets", "agent", "only root can read keys", _check_secrets),
+    Check("ag.lock", "agent", "no other process holds the agent's lock", _check_lock),
+    Check("ag.watchdog", "agent", "the agent signals its watchdog", _check_watchdog),
+    Check("ag.version", "agent", "the agent runs the program that is installed", _check_version),
+    post_startup_check(
+        "ag.silent", "agent", "the agent has written its status", _check_status_written
+    ),
+    post_startup_check("ag.status", "agent", "the agent reports no problem", _check_status),
+    Check("ag.paused", "agent", "the agent is not paused", _check_paused),
 )

@@ -1,4 +1,4 @@
-"""Whether the cluster could be restored, if it were lost now."""
+"""Checks that the cluster could be restored if it were lost now."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ from collections.abc import Iterator
 
 from nodeagent.diagnose.facts.preconditions import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
-from nodeagent.features.backups import status_text
+from nodeagent.features.backups import retention, status_text
 from nodeagent.steps.records.backup_records import Summary
 
 
-def _backups(facts: Facts) -> Iterator[Finding]:
-    """Only a ready node hears of new ones, and only a server can do something about them."""
-    summary = Summary.parse(facts.newer(BACKUPS.name, ""))
+def _check_backups(facts: Facts) -> Iterator[Finding]:
+    """Find backups that are overdue, not sent or incomplete.
+
+    Only a ready node learns of new backups, and only a server can do something about them.
+    """
+    summary = Summary.parse(facts.if_collected(BACKUPS.name, ""))
     if summary is None or facts[SPEC].get("role") != "server":
         return
     if facts[STATUS].get("state") != "ready":
@@ -22,11 +25,11 @@ def _backups(facts: Facts) -> Iterator[Finding]:
     is_unsent &= status_text.is_late(summary, summary.sent_at, now)
     if status_text.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
         cause = f"backups: {status_text.message(summary, now)}"
-    elif "backups.before" in summary.trouble:
+    elif retention.BEFORE in summary.trouble:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return
-    yield warning(cause=cause, fix=("nodeagent backup --now",), lasts=True)
+    yield warning(cause=cause, fix=("nodeagent backup --now",), is_persistent=True)
 
 
-CHECKS = (Check("swarm.backups", "swarm", "the cluster has a recent backup", _backups),)
+CHECKS = (Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),)

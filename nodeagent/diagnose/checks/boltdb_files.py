@@ -1,6 +1,6 @@
-"""Whether the databases are whole without which containerd, the Engines and Consul do not start.
+"""Checks the BoltDB files without which containerd, the Engines and Consul do not start.
 
-Such a daemon ends with a panic that names no file, and starting it again does not help.
+With a damaged one, the daemon exits with a panic that names no file, and a restart does not help.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.consul_common import replace_database
+from nodeagent.diagnose.checks.consul_common import replace_database_command
 from nodeagent.diagnose.checks.engine_common import Commands
 from nodeagent.diagnose.facts.boltdb_files import (
     CONSUL,
@@ -17,34 +17,34 @@ from nodeagent.diagnose.facts.boltdb_files import (
     SYSTEM_ENGINE_ROOT,
     Databases,
 )
-from nodeagent.diagnose.findings import Check, Facts, Finding
-from nodeagent.diagnose.safe_advice import set_aside
+from nodeagent.diagnose.findings import Check, Facts, Finding, failure
+from nodeagent.diagnose.safe_advice import move_away_command
 
-# What is lost with a database, by the end of its path. All else is made again.
+# What is lost with a database, by the end of its path. The daemon recreates everything else.
 LOSSES = {
     "network/files/local-kv.db": "networks that were made by hand have to be made again",
     "volumes/metadata.db": "volumes stay, without their labels and options",
 }
-EXPLAINS = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status")
+BROKEN_WITHOUT_DATABASE = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status")
 
 
-def _databases(facts: Facts) -> Iterator[Finding]:
-    databases: Databases = facts.newer(DATABASES.name, {"troubles": {}})
-    for path, trouble in databases["troubles"].items():
+def _check_databases(facts: Facts) -> Iterator[Finding]:
+    databases: Databases = facts.if_collected(DATABASES.name, {"troubles": {}})
+    for path, error in databases["troubles"].items():
         losses = [loss for end, loss in LOSSES.items() if path.endswith(end)]
-        yield Finding(
-            cause=f"the database {path} {trouble}",
+        yield failure(
+            cause=f"the database {path} {error}",
             evidence=("a power cut or a full disk can do that", *losses),
-            fix=_way_out(facts, path),
-            explains=EXPLAINS,
-            lasts=True,
+            fix=_new_database_commands(facts, path),
+            explains=BROKEN_WITHOUT_DATABASE,
+            is_persistent=True,
         )
 
 
-def _way_out(facts: Facts, path: str) -> Commands:
-    """Return how the daemon gets a new database; the damaged one is kept."""
+def _new_database_commands(facts: Facts, path: str) -> Commands:
+    """Return the commands that give the daemon a new database, and keep the damaged one."""
     if path in CONSUL:
-        return (replace_database(facts),)
+        return (replace_database_command(facts),)
     unit = paths.ENGINE_UNIT
     if path.startswith(SYSTEM_ENGINE_ROOT):
         unit = paths.SYSTEM_ENGINE_UNIT
@@ -54,10 +54,12 @@ def _way_out(facts: Facts, path: str) -> Commands:
             return (f"restore {path} from a backup: images and containers are lost without it",)
     return (
         f"systemctl stop {unit}",
-        set_aside(facts, path),
+        move_away_command(facts, path),
         f"systemctl reset-failed {unit}",
         f"systemctl start {unit}",
     )
 
 
-CHECKS = (Check("host.databases", "host", "the daemons' databases can be opened", _databases),)
+CHECKS = (
+    Check("host.databases", "host", "the daemons' databases can be opened", _check_databases),
+)

@@ -1,8 +1,8 @@
-"""What the checks about Consul share: how they read its log, and how they word what they find.
+"""Helpers that the checks of Consul share: for its state, its log, and common findings.
 
-checks/consul.py judges Consul on this node, checks/consul_cluster.py its cluster. Both blame Consul's own
-words where there are any. Those count only while they are new: a log keeps errors that are long
-over, and what is not over is logged again within RECENT_S.
+consul.py checks Consul on this node, and consul_cluster.py its cluster. Both quote Consul's own
+error messages where there are any. Only recent ones count: a log keeps errors that are long over,
+while an error that persists is logged again within RECENT_S.
 """
 
 from __future__ import annotations
@@ -17,61 +17,59 @@ from nodeagent.diagnose.facts.consul import CONSUL_LOG, CONSUL_STATUS
 from nodeagent.diagnose.facts.consul_cluster import CONSUL_AGENT, CONSUL_LED, ConsulAgent, OwnConsul
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import Process
-from nodeagent.diagnose.findings import Confidence, Facts, Finding, Severity
+from nodeagent.diagnose.findings import Facts, Finding, failure
 from nodeagent.diagnose.step_findings import find_step, step_finding
 from nodeagent.machine import consul_log
 from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER
 
-RECENT_S = 90.0  # joins, probes, calls and exchanges of state are all repeated sooner
-ELECTION_S = 15.0  # which an election takes at most, also on a busy machine
-RETRIED_S = 20.0  # within which raft tries each other server again
-MAX_CAUSE = 140  # characters
-MAX_REASON = 200
+RECENT_S = 90.0  # Consul repeats joins, probes, RPCs and state syncs more often than this
+ELECTION_S = 15.0  # the longest that an election takes, even on a busy machine
+RAFT_RETRY_S = 20.0  # Raft retries each other server within this time
+MAX_CONSUL_CAUSE_LENGTH = 140  # characters
+MAX_EXIT_REASON_LENGTH = 200
 
-# What fails on a node without Consul, or without a leader.
-CONSEQUENCES = ("consul.*", "eng.clusterstore", "eng.dns", "ag.status")
-# What a warning about Consul explains: no more than it breaks itself.
-SLIGHT_CONSEQUENCES = ("consul.members", "consul.autopilot")
+# The checks that fail on a node without Consul, or without a leader.
+BROKEN_WITHOUT_CONSUL = ("consul.*", "eng.clusterstore", "eng.dns", "ag.status")
+# The checks that another member's fault explains while this node works.
+BROKEN_BY_OTHER_MEMBER = ("consul.members", "consul.autopilot")
 
-Evidence = str | Path
-Fix = str | tuple[str, ...]  # one command or several
+# A recovery removes the missing servers for good.
+RECOVER_COMMAND = "nodeagent recover  # if they are gone for good; it shows what it would do"
 
-# To recover gives up servers for good.
-RECOVER = "nodeagent recover  # if they are gone for good; it shows what it would do"
-
-ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
-_END = rf"^==> |Error starting agent|^\* (?!Failed to join)|{consul_log.CRASH}"
+IPV4_ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
+_EXIT_MESSAGE = rf"^==> |Error starting agent|^\* (?!Failed to join)|{consul_log.CRASH}"
 
 
-# -- what Consul says
+# -- Consul's state and log
 
 
-def agent_of(facts: Facts) -> ConsulAgent:
-    """What Consul on this node answers; {} where it has nothing to say.
+def consul_agent(facts: Facts) -> ConsulAgent:
+    """Return what the local Consul agent answers; {} if nothing.
 
-    Raises NotKnownError where it could not be asked.
+    Raises NotKnownError if it could not be queried.
     """
     return facts[CONSUL_AGENT] or {}
 
 
-def own_of(facts: Facts) -> OwnConsul:
-    """What Consul says of itself: its name, address, datacenter and raft; {} if it says nothing.
+def consul_self(facts: Facts) -> OwnConsul:
+    """Return the local Consul's name, address, datacenter and Raft state; {} if it gave none.
 
-    Raises NotKnownError where it could not be asked.
+    Raises NotKnownError if it could not be queried.
     """
-    return agent_of(facts).get("self") or {}
+    return consul_agent(facts).get("self") or {}
 
 
-def is_down(facts: Facts) -> bool:
+def is_consul_down(facts: Facts) -> bool:
+    """Whether the local Consul does not answer on its HTTP port."""
     agent = facts.known(CONSUL_AGENT) or {}
     return agent.get("http") != "ok"
 
 
-def recent_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> list[str]:
-    """Return what Consul has just logged that matches, oldest first.
+def recent_log_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> list[str]:
+    """Return Consul's recent log messages that match a pattern, oldest first.
 
-    What it said before its last start is over, unless that failed and is tried again and again.
-    Where it does not run, the end of its log counts as now.
+    Messages from before its last start are left out, unless it is in a restart loop. If Consul does
+    not run, their age is counted from the end of its log.
     """
     log = facts.known(CONSUL_LOG) or {}
     end = log.get("last", 0)
@@ -79,36 +77,36 @@ def recent_messages(facts: Facts, pattern: str, recent_s: float = RECENT_S) -> l
         clock = facts.known(CLOCK)
         end = clock["now"] if clock else 0
         status = facts.known(CONSUL_STATUS) or {}
-        is_retried = is_down(facts) and status.get("restarts")
+        is_retried = is_consul_down(facts) and status.get("restarts")
         if not is_retried:
             recent_s = min(recent_s, status.get("age_s", recent_s))
     recent = [entry["text"] for entry in log.get("entries", ()) if entry["at"] >= end - recent_s]
     return [message for message in recent if re.search(pattern, message)]
 
 
-def is_restarted(facts: Facts) -> bool:
-    """Whether Consul's unit has only just been started, or told to stop."""
-    return agent_of(facts).get("unit_age_s", ELECTION_S) < ELECTION_S
+def was_just_restarted(facts: Facts) -> bool:
+    """Whether Consul's unit has only just been started, or is being stopped."""
+    return consul_agent(facts).get("unit_age_s", ELECTION_S) < ELECTION_S
 
 
 def is_electing(facts: Facts) -> bool:
     """Whether an election has only begun: Consul was just started, or just missed its leader."""
     status = facts.known(CONSUL_STATUS) or {}
-    if status.get("age_s", ELECTION_S) < ELECTION_S or is_restarted(facts):
+    if status.get("age_s", ELECTION_S) < ELECTION_S or was_just_restarted(facts):
         return True
-    return bool(recent_messages(facts, "(?i)heartbeat timeout reached", ELECTION_S))
+    return bool(recent_log_messages(facts, "(?i)heartbeat timeout reached", ELECTION_S))
 
 
-def refusal_of(facts: Facts, question: str) -> str:
-    """Why Consul did not answer one of the questions of `consul.agent`, such as `self`; or ""."""
-    return agent_of(facts).get("errors", {}).get(question, "")
+def request_error(facts: Facts, request: str) -> str:
+    """Return the error of one request of the source `consul.agent`, such as `self`; or ""."""
+    return consul_agent(facts).get("errors", {}).get(request, "")
 
 
-def reason_of_end(facts: Facts) -> str:
-    """In Consul's own words, why it did not start; "" if it runs or has not said."""
-    if not is_down(facts):
+def exit_reason(facts: Facts) -> str:
+    """Return Consul's own message on why it did not start; "" if it runs or has logged none."""
+    if not is_consul_down(facts):
         return ""
-    messages = recent_messages(facts, _END)
+    messages = recent_log_messages(facts, _EXIT_MESSAGE)
     if not messages:
         return ""
     reason = messages[-1]
@@ -116,11 +114,11 @@ def reason_of_end(facts: Facts) -> str:
         if "occurred:" not in message:  # after `1 error occurred:` comes a line with the error
             reason = message
     reason = re.sub(r"^==> |^\* |^agent: Error starting agent: error=", "", reason)
-    return reason.strip('" .')[:MAX_REASON]
+    return reason.strip('" .')[:MAX_EXIT_REASON_LENGTH]
 
 
-def log_line(facts: Facts, message: str) -> str:
-    """A message of Consul's log as evidence, with the place where it stands; "" for none."""
+def log_evidence(facts: Facts, message: str) -> str:
+    """Return a message of Consul's log as evidence, with the log's location; "" for no message."""
     if not message:
         return ""
     log = facts.known(CONSUL_LOG) or {}
@@ -131,114 +129,100 @@ def log_line(facts: Facts, message: str) -> str:
 # -- findings
 
 
-def blame(
-    cause: str,
-    *evidence: Evidence,
-    fix: Fix = (),
-    severity: Severity = "fail",
-    explains: tuple[str, ...] = CONSEQUENCES,
-    confidence: Confidence = "proved",
-    may_pass: bool = False,
-) -> Finding:
-    """A finding that explains all of Consul's, or, if this node works, what is as harmless.
-
-    Evidence that is "" is left out.
-    """
-    commands = (fix,) if isinstance(fix, str) else fix
-    if severity == "warn" and explains:
-        explains = SLIGHT_CONSEQUENCES
-    if len(cause) > MAX_CAUSE:
-        cause = f"{cause[: MAX_CAUSE - 1].rstrip()}…"
-    return Finding(
-        cause=cause,
-        evidence=tuple(str(line) for line in evidence if line),
-        fix=commands,
-        severity=severity,
-        confidence=confidence,
-        explains=explains,
-        may_pass=may_pass,
-    )
+def shorten(cause: str) -> str:
+    """Cut a cause to MAX_CONSUL_CAUSE_LENGTH: it may quote Consul's log, or list members."""
+    if len(cause) > MAX_CONSUL_CAUSE_LENGTH:
+        return f"{cause[: MAX_CONSUL_CAUSE_LENGTH - 1].rstrip()}…"
+    return cause
 
 
-def remark(cause: str, *evidence: Evidence, fix: Fix = ()) -> Finding:
-    """A finding that breaks nothing, and explains nothing else."""
-    return blame(cause, *evidence, fix=fix, severity="warn", explains=())
+def evidence_lines(*items: str | Path) -> tuple[str, ...]:
+    """Return texts and paths as a finding's evidence, without the empty ones."""
+    return tuple(str(item) for item in items if item)
 
 
-def blame_step(facts: Facts, name: str, *about: ReasonCode | Path) -> Finding | None:
-    """What a step says of Consul's files: the cause if Consul does not work, else a warning."""
+def consul_step_finding(facts: Facts, name: str, *step_filter: ReasonCode | Path) -> Finding | None:
+    """Return a step's finding on Consul's files: a failure if Consul is broken, else a warning."""
     agent = facts.known(CONSUL_AGENT) or {}
-    led = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_LED) or {}
     is_refused = agent.get("errors", {}).get("self", "").startswith("4")
-    is_broken = not agent.get("leader") or is_refused or led.get("token", "").startswith("4")
-    explains = CONSEQUENCES if is_broken else ()
-    finding = step_finding(facts, name, about, explains, is_broken=is_broken)
-    reason = reason_of_end(facts)
+    is_broken = (
+        not agent.get("leader") or is_refused or leader_facts.get("token", "").startswith("4")
+    )
+    explains = BROKEN_WITHOUT_CONSUL if is_broken else ()
+    finding = step_finding(facts, name, step_filter, explains, is_broken=is_broken)
+    reason = exit_reason(facts)
     if finding is None or not reason:
         return finding
     fix = finding.fix
-    if find_step(facts, name)["state"] == "due":  # its next start by itself may be far off
-        fix = (*fix, restart_consul(facts))
-    return replace(finding, evidence=(*finding.evidence, log_line(facts, reason)), fix=fix)
+    if find_step(facts, name)["state"] == "due":  # the automatic restart may be a long way off
+        fix = (*fix, restart_consul_command(facts))
+    return replace(finding, evidence=(*finding.evidence, log_evidence(facts, reason)), fix=fix)
 
 
-def severity_of_other_node(facts: Facts) -> Severity:
-    """How bad another node's trouble is: this one works as long as there is a leader."""
-    return "warn" if agent_of(facts).get("leader") else "fail"
+def warning_if_leader(facts: Facts, finding: Finding) -> Finding:
+    """Turn a failure that another member causes into a warning if the cluster has a leader.
+
+    This node then works, so the finding explains only the checks of the other members.
+    """
+    if not consul_agent(facts).get("leader"):
+        return finding
+    return replace(finding, severity="warn", explains=BROKEN_BY_OTHER_MEMBER)
 
 
-def ports_taken(facts: Facts) -> list[int]:
-    """Return the ports that Consul needs and another program has, in order."""
+def conflicting_ports(facts: Facts) -> list[int]:
+    """Return the ports that Consul needs and another program holds, in ascending order."""
     ports: set[int] = set()
-    for message in messages_of_taken_ports(facts):
+    for message in port_conflict_messages(facts):
         numbers = re.findall(rf":(\d+): bind: {consul_log.ADDRESS_IN_USE}", message)
         ports.update(map(int, numbers))
     return sorted(ports)
 
 
-def blame_port_holder(facts: Facts, port: int) -> Finding:
-    """A finding for one of `ports_taken`, with the program that has it."""
+def port_conflict_finding(facts: Facts, port: int) -> Finding:
+    """Return the failure for one of the `conflicting_ports`, naming the program that holds it."""
     status = facts.known(CONSUL_STATUS) or {}
     holders = status.get("holders") or {}
     holder = holders.get(str(port))
-    program = program_of(holder, "another program")
-    last_message = messages_of_taken_ports(facts)[-1]
-    return blame(
-        f"port {port}, which Consul needs, is taken by {program}",
-        log_line(facts, last_message),
-        fix=(f"ss -lnp 'sport = :{port}'", restart_consul(facts)),
+    program = describe_process(holder, "another program")
+    last_message = port_conflict_messages(facts)[-1]
+    return failure(
+        cause=shorten(f"port {port}, which Consul needs, is taken by {program}"),
+        evidence=evidence_lines(log_evidence(facts, last_message)),
+        fix=(f"ss -lnp 'sport = :{port}'", restart_consul_command(facts)),
+        explains=BROKEN_WITHOUT_CONSUL,
     )
 
 
-def messages_of_taken_ports(facts: Facts) -> list[str]:
-    """What Consul has said of ports that others have; [] if it runs well by now."""
+def port_conflict_messages(facts: Facts) -> list[str]:
+    """Return Consul's log messages about ports that are in use; [] if it is healthy by now."""
     status = facts.known(CONSUL_STATUS) or {}
     is_running = status.get("status") in ("running", None)
     has_restarted = bool(status.get("restarts"))
-    if is_running and not has_restarted and not is_down(facts):
+    if is_running and not has_restarted and not is_consul_down(facts):
         return []
-    return recent_messages(facts, consul_log.ADDRESS_IN_USE)
+    return recent_log_messages(facts, consul_log.ADDRESS_IN_USE)
 
 
-def program_of(listener: Process | None, unknown: str) -> str:
-    """Name the program that listens on a port; `unknown` where only root may see it."""
+def describe_process(listener: Process | None, default: str) -> str:
+    """Return `nginx (process 12)` for a port's listener; `default` if only root may see it."""
     if not listener:
-        return unknown
+        return default
     return f"{listener['program']} (process {listener['pid']})"
 
 
-# -- commands that mend
+# -- commands for fixes
 
 
-def restart_consul(facts: Facts) -> str:
+def restart_consul_command(facts: Facts) -> str:
     spec = facts.known(SPEC) or {}
     if spec.get("runtime") == "container":
         return f"{SYSTEM_DOCKER} restart {CONTAINER}"
     return f"systemctl restart {paths.CONSUL_UNIT}"
 
 
-def replace_database(facts: Facts) -> str:
-    """Return what shows how Consul gets a new database: from other servers, if there are any."""
+def replace_database_command(facts: Facts) -> str:
+    """Return the command that shows how Consul gets a new database: from other servers, if any."""
     spec = facts.known(SPEC) or {}
     verb = "nodeagent recover" if spec.get("servers") == 1 else "nodeagent recover --rejoin"
     return f"{verb}  # shows what it would do"

@@ -1,7 +1,7 @@
-"""Whether the Engine answers, and has what it needs itself: data, containerd, its port, its store.
+"""Checks that the Engine answers, and has its data, containerd, its port and its cluster store.
 
-CHECKS has all checks of the Engine, in the order of blame: first what is wrong with its options
-(`engine_config`), last what its containers lack (`engine_containers`).
+CHECKS has all checks of the Engine, causes before consequences: those of its options come first
+(engine_config.py), and those of what its containers need come late (engine_containers.py).
 """
 
 from __future__ import annotations
@@ -14,29 +14,37 @@ from dataclasses import replace
 from nodeagent import paths
 from nodeagent.diagnose.checks import engine_config, engine_containers
 from nodeagent.diagnose.checks.engine_common import (
-    APPLY,
-    LIVE,
-    MAX_CHARACTERS,
-    RESTART,
+    BROKEN_WITHOUT_SWARM,
+    MAX_QUOTING_CAUSE_LENGTH,
+    REQUIRES_SOCKET,
+    RESTART_ENGINE,
+    RESUME_AND_APPLY,
     Commands,
-    broken,
-    config,
-    directory_for_socket,
+    daemon_json_options,
+    dockerd_flags_by_name,
     engine_log,
-    flags,
-    is_busy,
-    is_running,
-    last_words,
+    installed_version,
+    installed_version_number,
+    is_agent_restarting_engine,
+    is_engine_running,
     running_info,
     running_options,
-    start_if_down,
-    version,
-    version_number,
+    search_exit_log,
+    socket_is_directory_finding,
+    with_start_if_down,
 )
 from nodeagent.diagnose.facts.engine import CLASSIC, INFO, PING, line_time
 from nodeagent.diagnose.facts.engine_config import DATA_ROOT, ENGINE_SERVICE, PROGRAM, DataRoot
-from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.step_findings import About, step_findings
+from nodeagent.diagnose.findings import (
+    Check,
+    Facts,
+    Finding,
+    failure,
+    note,
+    post_startup_check,
+    warning,
+)
+from nodeagent.diagnose.step_findings import StepFilter, step_findings
 from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
 from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
@@ -44,91 +52,93 @@ from nodeagent.spec.engine_options import CLASSIC_BEFORE, DEFAULT_DATA_ROOT
 from nodeagent.steps.engine.step import OLDEST
 
 CONTAINERD = "containerd.service"
-CLIENT_API = (1, 45)  # the newest that our client of the Engine speaks (docker-py 7.2)
-RECENT_S = 60.0  # a failure of the Engine's store that is older may be over
+MAX_CLIENT_API = (1, 45)  # the newest that our client of the Engine speaks (docker-py 7.2)
+RECENT_STORE_FAILURE_S = 60.0  # an older failure of the cluster store may be over
 FIND_OTHER_BUILD = ("apt-cache policy docker.io docker-ce",)
 
-# What an Engine that does not run breaks; never what is wrong with daemon.json by itself.
-ALL_ELSE = ("unit.docker", "eng.[!c]*", "eng.c[!f]*", "swarm.*", "ag.status")
+# The checks that fail when the Engine does not run: not eng.cfg.*, which is about daemon.json.
+BROKEN_WITHOUT_ENGINE = ("unit.docker", "eng.[!c]*", "eng.c[!f]*", "swarm.*", "ag.status")
 
 
 # -- the program and its data
 
 
-def _version(facts: Facts) -> Iterator[Finding]:
+def _check_version(facts: Facts) -> Iterator[Finding]:
     """Find an Engine that is too old for nodeagent, or too new for a classic Swarm.
 
-    Not judged where the program has not told its version.
+    Nothing is reported if dockerd did not print its version.
     """
-    installed = version(facts)
+    installed = installed_version(facts)
     if not installed:
         return
-    if version_number(facts) < OLDEST:
-        yield broken(
-            f"Docker Engine {installed} is older than {OLDEST[0]}.{OLDEST[1]}",
+    if installed_version_number(facts) < OLDEST:
+        yield failure(
+            cause=f"Docker Engine {installed} is older than {OLDEST[0]}.{OLDEST[1]}",
             fix=("apt-get update", "apt-get install --only-upgrade docker.io"),
+            explains=BROKEN_WITHOUT_SWARM,
         )
         return
-    asked_mode = facts.maybe("spec").get("mode")
+    asked_mode = facts.known_object("spec").get("mode")
     is_classic = "classic" in (asked_mode, facts.get("mode"))
-    if is_classic and version_number(facts) >= CLASSIC_BEFORE:
-        yield _too_new_for_classic(facts, installed)
+    if is_classic and installed_version_number(facts) >= CLASSIC_BEFORE:
+        yield _too_new_for_classic_finding(facts, installed)
         return  # the one that still runs must not be restarted
     running = running_info(facts).get("version")
     if running and running != installed:
         yield note(
             cause=f"Docker Engine {installed} is installed, and {running} still runs",
-            fix=RESTART,
+            fix=RESTART_ENGINE,
         )
 
 
-def _too_new_for_classic(facts: Facts, installed: str) -> Finding:
+def _too_new_for_classic_finding(facts: Facts, installed: str) -> Finding:
     cause = f"the spec wants a classic Swarm, which ended with Engine 23.0, and this is {installed}"
     if facts.get("mode") == "classic":
         cause = f"this node is in a classic Swarm, and its Engine was upgraded to {installed}"
-    return Finding(
+    return failure(
         cause=cause,
         evidence=(f"{paths.SWARM_MODE}: {facts.get('mode')}", f"dockerd --version: {installed}"),
         fix=FIND_OTHER_BUILD,
-        explains=(*ALL_ELSE, "eng.cfg.agent"),
+        explains=(*BROKEN_WITHOUT_ENGINE, "eng.cfg.agent"),
     )
 
 
-def _build(facts: Facts) -> Iterator[Finding]:
-    """Find an Engine that is to keep its networks in Consul, and was built without that.
+def _check_build(facts: Facts) -> Iterator[Finding]:
+    """Find an Engine that has `cluster-store` set, but was built without the Consul backend.
 
     Debian leaves it out from 20.10.17 on. Such an Engine does not start.
     """
-    store = config(facts).get("cluster-store")
-    if not store or version_number(facts) >= CLASSIC_BEFORE:
+    store = daemon_json_options(facts).get("cluster-store")
+    if not store or installed_version_number(facts) >= CLASSIC_BEFORE:
         return
     has_consul = facts[PROGRAM].get("has_consul") is not False
     reason, _ = daemon_json_rules.refusal(
-        {"cluster-store": store}, version(facts), has_consul=has_consul, is_classic=True
+        {"cluster-store": store}, installed_version(facts), has_consul=has_consul, is_classic=True
     )
-    if reason or last_words(facts, "discovery service not supported"):
-        yield Finding(
-            cause=reason or f"this build of Docker Engine {version(facts)} has no Consul in it",
+    if reason or search_exit_log(facts, "discovery service not supported"):
+        yield failure(
+            cause=reason
+            or f"this build of Docker Engine {installed_version(facts)} has no Consul in it",
             evidence=(f"{paths.DAEMON_JSON}: cluster-store", "dockerd: no libkv/store/consul"),
             fix=FIND_OTHER_BUILD,
-            explains=ALL_ELSE,
+            explains=BROKEN_WITHOUT_ENGINE,
         )
 
 
-def _data_root(facts: Facts) -> Iterator[Finding]:
-    """Find a directory of data that the Engine cannot use, or that is not the one it used before.
+def _check_data_root(facts: Facts) -> Iterator[Finding]:
+    """Find a data-root that the Engine cannot use, or that is not the one it used before.
 
-    Images and containers that were left in another place are not lost; they are only not seen.
+    Images and containers that were left in another directory are hidden, but not lost.
     """
     root = facts[DATA_ROOT]
     path = root["path"]
-    reason = _unusable_root(root, is_used=is_running(facts))
+    reason = _why_root_is_unusable(root, is_used=is_engine_running(facts))
     if reason:
-        yield Finding(
+        yield failure(
             cause=reason,
             evidence=(f"data-root: {path}",),
-            fix=_way_to_data(facts),
-            explains=ALL_ELSE,
+            fix=_data_root_fix(facts),
+            explains=BROKEN_WITHOUT_ENGINE,
         )
         return
     old_images = sum(root["default_images"].values())
@@ -143,7 +153,7 @@ def _data_root(facts: Facts) -> Iterator[Finding]:
         )
     path_in_use = running_info(facts).get("root")
     if path_in_use and path_in_use != path and not root["entries"]:
-        # Restarted as it is, the Engine would begin anew, without its containers and its Swarm.
+        # After a restart, the Engine would be empty, without its containers and its Swarm.
         yield warning(
             cause=f"the Engine uses {path_in_use}, and {path}, which is empty, from its next start",
             evidence=(f"data-root: {path}",),
@@ -152,29 +162,32 @@ def _data_root(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _way_to_data(facts: Facts) -> Commands:
-    """Return how the Engine gets to its data again.
+def _data_root_fix(facts: Facts) -> Commands:
+    """Return the commands that give the Engine its data-root back.
 
-    It is started only where that has helped: without its disk it would begin anew in an empty
-    directory. One that has done so already runs on if the disk cannot be mounted.
+    The Engine is started only if the mount succeeds, because without its disk it would start afresh
+    in an empty directory. One that has already done so runs again even if the mount fails.
     """
     root = facts[DATA_ROOT]
     path = shlex.quote(root["path"])
-    place = shlex.quote(root["not_mounted"]) if root["not_mounted"] else ""
-    if place and is_running(facts):
+    mount_point = shlex.quote(root["not_mounted"]) if root["not_mounted"] else ""
+    if mount_point and is_engine_running(facts):
         stop = "systemctl stop docker.socket docker.service"
-        return (stop, f"mount {place}", "systemctl start docker.service")
-    if place:
-        return ("systemctl reset-failed docker.service", f"mount {place} && {RESTART[0]}")
+        return (stop, f"mount {mount_point}", "systemctl start docker.service")
+    if mount_point:
+        return (
+            "systemctl reset-failed docker.service",
+            f"mount {mount_point} && {RESTART_ENGINE[0]}",
+        )
     if root["uid"]:
-        return start_if_down(facts, (f"chown root: {path}",))
-    return start_if_down(facts, (f"ls -ld {path}", f"findmnt --target {path}"))
+        return with_start_if_down(facts, (f"chown root: {path}",))
+    return with_start_if_down(facts, (f"ls -ld {path}", f"findmnt --target {path}"))
 
 
-def _unusable_root(root: DataRoot, *, is_used: bool) -> str:
-    """Return why the Engine cannot keep its data in its directory; "" if it can.
+def _why_root_is_unusable(root: DataRoot, *, is_used: bool) -> str:
+    """Return why the Engine cannot keep its data in its data-root; "" if it can.
 
-    One that is not there is made at the next start: that is a fault only while it `is_used`.
+    A missing directory is created at the next start, so that is a fault only while it `is_used`.
     """
     path = root["path"]
     if root["is_there"] and not root["is_directory"]:
@@ -190,8 +203,8 @@ def _unusable_root(root: DataRoot, *, is_used: bool) -> str:
     return ""
 
 
-def _containerd(facts: Facts) -> Iterator[Finding]:
-    """Find a containerd that runs without the socket that the Engine is told to use.
+def _check_containerd(facts: Facts) -> Iterator[Finding]:
+    """Find a containerd that runs without the socket that the Engine is configured to use.
 
     The Engine then starts no containers, and waits for the socket at its next start.
     """
@@ -199,20 +212,20 @@ def _containerd(facts: Facts) -> Iterator[Finding]:
     socket = unit["containerd"]
     if socket and facts.is_active(CONTAINERD) and not unit["has_containerd"]:
         path = shlex.quote(socket)
-        yield Finding(
+        yield failure(
             cause=f"{socket} is gone, although {CONTAINERD} runs",
             evidence=(f"dockerd --containerd={socket}",),
-            # Containers run on, and the Engine finds the new socket by itself. Docker makes a
-            # directory in its place if a container mounts it while it is gone.
+            # Containers keep running, and the Engine finds the new socket by itself. Docker creates
+            # a directory at that path if a container mounts the socket while it is gone.
             fix=(f"[ ! -d {path} ] || rmdir {path} && systemctl restart {CONTAINERD}",),
-            explains=(*ALL_ELSE, "consul.*"),
+            explains=(*BROKEN_WITHOUT_ENGINE, "consul.*"),
         )
 
 
 # -- storage drivers
 
 
-def _storage(facts: Facts) -> Iterator[Finding]:
+def _check_storage_driver(facts: Facts) -> Iterator[Finding]:
     """Find images that an earlier storage driver keeps, and an Engine that fell back to vfs."""
     info = facts[INFO]
     root = facts[DATA_ROOT]
@@ -227,20 +240,20 @@ def _storage(facts: Facts) -> Iterator[Finding]:
             cause=f"the Engine uses {driver}: it does not see {images[name]} images stored by "
             f"{name}",
             evidence=(f"{root['path']}/image/{name}",),
-            fix=_back_to_driver(facts, name),
+            fix=_switch_driver_fix(facts, name),
         )
-    is_in_file = config(facts).get("storage-driver")
-    is_chosen = is_in_file or "storage-driver" in flags(facts)
+    is_in_file = daemon_json_options(facts).get("storage-driver")
+    is_chosen = is_in_file or "storage-driver" in dockerd_flags_by_name(facts)
     if driver == "vfs" and not is_chosen:
         yield warning(
             cause="the Engine found no storage driver but vfs, which copies every image whole"
         )
 
 
-def _back_to_driver(facts: Facts, name: str) -> Commands:
-    """Return how the Engine sees an earlier driver's images again; () if it would lose others."""
+def _switch_driver_fix(facts: Facts, name: str) -> Commands:
+    """Return the fix that switches back to an earlier driver; () if that would hide other data."""
     info = facts[INFO]
-    options = config(facts)
+    options = daemon_json_options(facts)
     asks_for_containerd = daemon_json_rules.has_feature(options, daemon_json_rules.CONTAINERD_STORE)
     if info["driver"] in GRAPH_DRIVERS and not asks_for_containerd:
         return (f"sudoedit {paths.DAEMON_JSON}  # storage-driver: {name}",)
@@ -254,18 +267,18 @@ def _back_to_driver(facts: Facts, name: str) -> Commands:
 # -- its socket and its API
 
 
-def _socket(facts: Facts) -> Iterator[Finding]:
+def _check_socket(facts: Facts) -> Iterator[Finding]:
     """Find an active Engine that does not answer: its socket is gone, refuses, or dockerd hangs.
 
-    An Engine that does not run is not asked, for that would start it.
+    An Engine that does not run is not queried, because socket activation would start it.
     """
     state = facts[PING]["state"]
     if state in ("answers", "inactive"):
         return
     if state == "directory":
-        yield directory_for_socket(facts)
+        yield socket_is_directory_finding(facts)
         return
-    if state in ("absent", "refused") and is_busy(facts):  # the agent restarts it
+    if state in ("absent", "refused") and is_agent_restarting_engine(facts):
         return
     causes = {
         "absent": f"{paths.ENGINE_SOCKET} is gone, although docker.service runs",
@@ -274,12 +287,17 @@ def _socket(facts: Facts) -> Iterator[Finding]:
     }
     fix: Commands = ("systemctl restart docker.socket docker.service",)
     if state == "timeout":
-        fix = ("journalctl -b -u docker.service -n 30", *RESTART)
+        fix = ("journalctl -b -u docker.service -n 30", *RESTART_ENGINE)
     cause = causes.get(state, f"dockerd answers {state} at {paths.ENGINE_SOCKET}")
-    yield broken(cause, f"GET /_ping at {paths.ENGINE_SOCKET}: {state}", fix=fix)
+    yield failure(
+        cause=cause,
+        evidence=(f"GET /_ping at {paths.ENGINE_SOCKET}: {state}",),
+        fix=fix,
+        explains=BROKEN_WITHOUT_SWARM,
+    )
 
 
-def _api(facts: Facts) -> Iterator[Finding]:
+def _check_api(facts: Facts) -> Iterator[Finding]:
     """Find an Engine that speaks only versions of its API that our client does not know.
 
     Newer Engines drop old versions: 29.0 began with 1.44.
@@ -287,63 +305,81 @@ def _api(facts: Facts) -> Iterator[Finding]:
     info = facts[INFO]
     server = facts[PING].get("by", "")
     if server and not server.startswith("Docker"):
-        yield broken(f"{server} answers at {paths.ENGINE_SOCKET}, not a Docker Engine", fix=())
+        yield failure(
+            cause=f"{server} answers at {paths.ENGINE_SOCKET}, not a Docker Engine",
+            explains=BROKEN_WITHOUT_SWARM,
+        )
     oldest_api = info["api"][0] if info else ""
     numbers = re.match(r"(\d+)\.(\d+)$", oldest_api)
     if numbers is None:
         return
     major, minor = numbers.groups()
-    if (int(major), int(minor)) > CLIENT_API:
-        ours = ".".join(map(str, CLIENT_API))
-        yield broken(
-            f"the Engine speaks API {oldest_api} and newer, and nodeagent speaks {ours} and older",
-            "GET /version: MinAPIVersion",
+    if (int(major), int(minor)) > MAX_CLIENT_API:
+        ours = ".".join(map(str, MAX_CLIENT_API))
+        yield failure(
+            cause=f"the Engine speaks API {oldest_api} and newer, "
+            f"and nodeagent speaks {ours} and older",
+            evidence=("GET /version: MinAPIVersion",),
             fix=("systemctl edit docker.service  # Environment=DOCKER_MIN_API_VERSION=1.24",),
+            explains=BROKEN_WITHOUT_SWARM,
         )
 
 
 # -- classic Swarm: its store in Consul, and its port
 
 
-def _store(facts: Facts) -> Iterator[Finding]:
-    """Find what keeps the Engine of a classic Swarm from its store in Consul.
+def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
+    """Find what keeps the Engine of a classic Swarm from its cluster store in Consul.
 
-    Overlay networks live there: without the store the Engine sees no networks but its own.
+    Overlay networks are stored there. Without it, the Engine sees only its local networks.
     """
-    port = facts[CLASSIC]
-    store = config(facts).get("cluster-store")
-    if not port or not store:
+    classic = facts[CLASSIC]
+    store = daemon_json_options(facts).get("cluster-store")
+    if not classic or not store:
         return
     unwritten = list(step_findings(facts, "port", (paths.ENGINE_ENVIRONMENT,), ("swarm.*",)))
     yield from unwritten
-    if not unwritten and not port["is_token_in_use"]:
-        yield broken(
-            f"the Engine still shows Consul another token than {paths.ENGINE_ENVIRONMENT} holds",
-            f"/proc/PID/environ of dockerd: {CONSUL_TOKEN} differs",
+    if not unwritten and not classic["is_token_in_use"]:
+        yield failure(
+            cause="the Engine still shows Consul another token than "
+            f"{paths.ENGINE_ENVIRONMENT} holds",
+            evidence=(f"/proc/PID/environ of dockerd: {CONSUL_TOKEN} differs",),
+            fix=RESTART_ENGINE,
+            explains=BROKEN_WITHOUT_SWARM,
         )
     running_store = running_options(facts).get("cluster-store")
-    if running_store == "" and not is_busy(facts):
-        yield broken(f"the Engine runs without its store, {store}", "GET /info: no ClusterStore")
-    yield from _recent_store_failure(facts)
+    if running_store == "" and not is_agent_restarting_engine(facts):
+        yield failure(
+            cause=f"the Engine runs without its store, {store}",
+            evidence=("GET /info: no ClusterStore",),
+            fix=RESTART_ENGINE,
+            explains=BROKEN_WITHOUT_SWARM,
+        )
+    yield from _check_recent_store_failure(facts)
 
 
-def _recent_store_failure(facts: Facts) -> Iterator[Finding]:
-    """Find a failure of the last minute in the Engine's log, if it still runs."""
+def _check_recent_store_failure(facts: Facts) -> Iterator[Finding]:
+    """Find a failure of the cluster store in the last minute of a running Engine's log."""
     now = facts["clock"]["now"]
-    if not is_running(facts):
+    if not is_engine_running(facts):
         return
     for line in engine_log(facts)["lines"]:
-        failure = re.search(r"in discovery failed: (.*)", line)
-        if failure is None:
+        match = re.search(r"in discovery failed: (.*)", line)
+        if match is None:
             continue
         age_s = now - line_time(line)
-        if age_s < RECENT_S:
-            reason = failure[1][:60].strip('"')
-            yield broken(f"the Engine does not reach its store: {reason}", line[:150])
+        if age_s < RECENT_STORE_FAILURE_S:
+            reason = match[1][:60].strip('"')
+            yield failure(
+                cause=f"the Engine does not reach its store: {reason}",
+                evidence=(line[:150],),
+                fix=RESTART_ENGINE,
+                explains=BROKEN_WITHOUT_SWARM,
+            )
             return
 
 
-def _drop_in(facts: Facts) -> Iterator[Finding]:
+def _check_drop_in(facts: Facts) -> Iterator[Finding]:
     """Find a docker.service that does not run as our drop-in says, in a classic Swarm.
 
     The drop-in gives the Engine its token for Consul and its port, and has it wait for Consul
@@ -352,57 +388,71 @@ def _drop_in(facts: Facts) -> Iterator[Finding]:
     if not facts[CLASSIC]:
         return
     ours = str(paths.ENGINE_DROP_IN)
-    of_step = list(
+    from_step = list(
         step_findings(facts, "port", (paths.ENGINE_DROP_IN, "no-socket-activation"), ("swarm.*",))
     )
     service = facts[ENGINE_SERVICE]
-    reload = ("systemctl daemon-reload", *RESTART)
-    if of_step:
-        yield from of_step
+    reload = ("systemctl daemon-reload", *RESTART_ENGINE)
+    if from_step:
+        yield from from_step
     elif ours not in service["drop_ins"]:
-        yield broken(f"systemd has not read {ours}", "systemctl show -p DropInPaths", fix=reload)
+        yield failure(
+            cause=f"systemd has not read {ours}",
+            evidence=("systemctl show -p DropInPaths",),
+            fix=reload,
+            explains=BROKEN_WITHOUT_SWARM,
+        )
     elif str(paths.ENGINE_ENVIRONMENT) not in service["environment_files"]:
         others = [drop_in for drop_in in service["drop_ins"] if drop_in != ours]
         culprit = f" ({others[-1]} comes after it)" if others else ""
-        yield broken(f"docker.service has lost its EnvironmentFile of {ours}{culprit}", fix=reload)
+        yield failure(
+            cause=f"docker.service has lost its EnvironmentFile of {ours}{culprit}",
+            fix=reload,
+            explains=BROKEN_WITHOUT_SWARM,
+        )
 
 
-def _port(facts: Facts) -> Iterator[Finding]:
-    """Find what keeps the managers of a classic Swarm from this Engine's port, with its mutual TLS.
+def _check_tls_port(facts: Facts) -> Iterator[Finding]:
+    """Find what keeps the managers of a classic Swarm from this Engine's mutual TLS port.
 
-    Without the port this node is lost to the Swarm, although its Engine runs.
+    Without the port, the Swarm cannot use this node, although its Engine runs.
     """
-    port = facts[CLASSIC]
-    if not port:
+    classic = facts[CLASSIC]
+    if not classic:
         return
     path = paths.ENGINE_CERTIFICATE
     now = facts["clock"]["now"]
-    days_over = (now - port["certificate"].get("not_after", now)) / 86400
-    if days_over > 0:  # on a worker the step goes on with it, until a server signs another one
+    days_over = (now - classic["certificate"].get("not_after", now)) / 86400
+    if days_over > 0:  # a worker's step keeps using it until a server signs a new one
         cause = f"the Engine's certificate expired {days_over:.1f} days ago ({path})"
-        yield broken(cause, f"openssl x509 -noout -dates -in {path}", fix=APPLY)
+        yield failure(
+            cause=cause,
+            evidence=(f"openssl x509 -noout -dates -in {path}",),
+            fix=RESUME_AND_APPLY,
+            explains=BROKEN_WITHOUT_SWARM,
+        )
         return
-    subjects: About = (paths.ENGINE_TLS, paths.ENGINE_PORT_SOCKET, "engine-port-closed")
+    step_filter: StepFilter = (paths.ENGINE_TLS, paths.ENGINE_PORT_SOCKET, "engine-port-closed")
     files = f"the port's files: {path}, {paths.ENGINE_PORT_SOCKET}"  # the step may name neither
-    for finding in step_findings(facts, "port", subjects, ("swarm.*",)):
+    for finding in step_findings(facts, "port", step_filter, ("swarm.*",)):
         yield replace(finding, evidence=(*finding.evidence, files))
 
 
-# -- what it says itself
+# -- what GET /info shows
 
 
-def _warnings(facts: Facts) -> Iterator[Finding]:
-    """Pass on what the Engine says that it misses in the kernel or in its configuration."""
+def _check_warnings(facts: Facts) -> Iterator[Finding]:
+    """Report the Engine's own warnings about the kernel or its configuration."""
     is_classic = facts.get("mode") == "classic"
     for warning_text in facts[INFO].get("warnings") or ():
         one_line = " ".join(warning_text.split())
         text = one_line.removeprefix("WARNING: ").rstrip(".")
         if not (is_classic and "external k/v store" in text):  # a classic Swarm has to have one
-            yield note(cause=f"the Engine warns: {text}"[:MAX_CHARACTERS])
+            yield note(cause=f"the Engine warns: {text}"[:MAX_QUOTING_CAUSE_LENGTH])
 
 
-def _proxy(facts: Facts) -> Iterator[Finding]:
-    """A proxy that is dead keeps the Engine from all images, and nothing else says so."""
+def _check_proxy(facts: Facts) -> Iterator[Finding]:
+    """Find a proxy that does not answer. The Engine then pulls no images, and nothing says why."""
     for proxy, answer in facts[INFO].get("proxies", {}).items():
         if answer != "connected":
             yield warning(
@@ -414,19 +464,43 @@ def _proxy(facts: Facts) -> Iterator[Finding]:
 
 CHECKS = (
     *engine_config.CHECKS,
-    Check("eng.build", "engine", "this build supports what daemon.json asks for", _build),
-    Check("eng.version", "engine", "the Engine's version suits the Swarm of the spec", _version),
-    Check("eng.dataroot", "engine", "the Engine finds its data", _data_root),
-    settling("eng.containerd", "engine", "containerd runs, and its socket is there", _containerd),
-    Check("eng.dropin", "engine", "docker.service has our drop-in (classic)", _drop_in),
-    settling("eng.port", "engine", "the Engine's TLS port is open (classic)", _port),
-    settling("eng.socket", "engine", "the Engine answers at its socket", _socket, ("unit.docker",)),
-    Check("eng.api", "engine", "the Engine speaks an API that we know", _api, LIVE),
-    settling("eng.clusterstore", "engine", "the Engine uses its store in Consul (classic)", _store),
+    Check("eng.build", "engine", "this build supports what daemon.json asks for", _check_build),
     Check(
-        "eng.storage", "engine", "the Engine uses the storage driver that has its images", _storage
+        "eng.version", "engine", "the Engine's version suits the Swarm of the spec", _check_version
+    ),
+    Check("eng.dataroot", "engine", "the Engine finds its data", _check_data_root),
+    post_startup_check(
+        "eng.containerd", "engine", "containerd runs, and its socket is there", _check_containerd
+    ),
+    Check("eng.dropin", "engine", "docker.service has our drop-in (classic)", _check_drop_in),
+    post_startup_check(
+        "eng.port", "engine", "the Engine's TLS port is open (classic)", _check_tls_port
+    ),
+    post_startup_check(
+        "eng.socket", "engine", "the Engine answers at its socket", _check_socket, ("unit.docker",)
+    ),
+    Check(
+        "eng.api", "engine", "the Engine speaks an API that we know", _check_api, REQUIRES_SOCKET
+    ),
+    post_startup_check(
+        "eng.clusterstore",
+        "engine",
+        "the Engine uses its store in Consul (classic)",
+        _check_cluster_store,
+    ),
+    Check(
+        "eng.storage",
+        "engine",
+        "the Engine uses the storage driver that has its images",
+        _check_storage_driver,
     ),
     *engine_containers.CHECKS,
-    Check("eng.proxy", "engine", "the Engine's proxies answer", _proxy, LIVE),
-    Check("eng.warnings", "engine", "the Engine itself reports no warnings", _warnings, LIVE),
+    Check("eng.proxy", "engine", "the Engine's proxies answer", _check_proxy, REQUIRES_SOCKET),
+    Check(
+        "eng.warnings",
+        "engine",
+        "the Engine itself reports no warnings",
+        _check_warnings,
+        REQUIRES_SOCKET,
+    ),
 )

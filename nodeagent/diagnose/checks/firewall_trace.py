@@ -1,9 +1,9 @@
-"""What becomes of a packet in a firewall: a walk through the rules of iptables and nftables.
+"""Traces a packet through the rules of iptables and nftables, to find the one that drops it.
 
-`parsed` reads the rules of both into the same chains, and `dropped` leads a packet through them. Of
-each rule it takes the conditions that are in OPTIONS or NFT_SELECTORS. What a rule with any other
-condition does is not clear: it may pass a packet, and never drops one. So a firewall that works is
-not blamed, and one that drops by such a rule is not found out.
+`parse_firewall` reads the rules of both into the same form, and `find_dropping_rule` traces a
+packet through them. Only the conditions in IPTABLES_OPTIONS and NFT_SELECTORS are understood. A
+rule with any other condition is assumed to possibly accept a packet, and never to drop one. So a
+firewall that works is never reported, but one that drops by such a rule is missed.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ from typing import Any
 from nodeagent.diagnose.facts.network import MAX_RULES, Firewall, nft_row
 from nodeagent.machine.model import JsonObject
 
-MAX_DEPTH = 20  # of chains that lead to one another: some do so in a circle
-LEGACY = "iptables-legacy"
+MAX_DEPTH = 20  # of jumps between chains, which may form a loop
+IPTABLES_LEGACY = "iptables-legacy"
 
 
 @dataclass(frozen=True)
 class Packet:
-    """The first one of a connection, which comes to this machine or leaves it."""
+    """The first packet of a connection, inbound or outbound."""
 
     protocol: str  # tcp | udp
     port: int  # of the destination
     source: str
     destination: str
-    card: str  # the interface by which it comes or leaves
+    interface: str  # by which it arrives or leaves
     is_in: bool = True
 
 
 Condition = Callable[[Packet], bool]
-ConditionReader = Callable[[str], Condition]  # makes one of a value: `10.10.0.0/16`
+ConditionParser = Callable[[str], Condition]  # from a value such as `10.10.0.0/16`
 
 
 @dataclass
-class Rule:
+class FirewallRule:
     """One rule of a chain, as far as it is understood."""
 
     text: str  # as the firewall lists it, to be shown
     conditions: list[Condition] = field(default_factory=list)
-    is_clear: bool = True  # all of its conditions are known here
+    is_understood: bool = True  # all of its conditions are known here
     verdict: str = ""  # accept | drop | return | jump | goto; "": none, the next rule follows
     target: str = ""  # the chain of a jump or goto
 
-    def takes(self, packet: Packet) -> bool:
+    def matches(self, packet: Packet) -> bool:
         return all(condition(packet) for condition in self.conditions)
 
 
@@ -55,52 +55,56 @@ class Rule:
 class Chain:
     """Rules in their order, and the policy for packets that none of them decides on."""
 
-    policy: str = ""  # accept | drop; "": it has none, and the chain that led here goes on
-    rules: list[Rule] = field(default_factory=list)
+    policy: str = ""  # accept | drop; "": none, so the calling chain continues
+    rules: list[FirewallRule] = field(default_factory=list)
 
 
-Chains = dict[str, Chain]  # by name
+ChainsByName = dict[str, Chain]
 Hooks = dict[str, str]  # by the name of a chain where packets enter: input | output | …
-Table = tuple[Chains, Hooks]
+Table = tuple[ChainsByName, Hooks]
 Tables = list[Table]
 
 
 def parsed(firewall: Firewall) -> Tables:
-    """Read the fact `net.firewall`, once for any number of packets."""
-    iptables = _iptables(firewall["iptables"])
+    """Parse the fact `net.firewall`, once for any number of packets."""
+    iptables = _parse_iptables(firewall["iptables"])
     iptables_hooks = {"INPUT": "input", "OUTPUT": "output"}
-    nftables = _nftables(firewall["nft"])
-    legacy = _legacy(firewall.get("legacy", ()))  # not in an older release's bundle
+    nftables = _parse_nftables(firewall["nft"])
+    legacy = _parse_legacy_iptables(firewall.get("legacy", ()))  # not in an older release's bundle
     return [(iptables, iptables_hooks), legacy, nftables]
 
 
-def _legacy(lines: Iterable[str]) -> Table:
-    """Read the tables that are in force beside those of `iptables`; what drops there says so."""
-    chains = _iptables(lines)
+def _parse_legacy_iptables(lines: Iterable[str]) -> Table:
+    """Parse the legacy tables, which apply in addition to those of `iptables`.
+
+    Their rules and built-in chains are prefixed with the program's name, so a finding shows where
+    the drop is.
+    """
+    chains = _parse_iptables(lines)
     for chain in chains.values():
         for rule in chain.rules:
-            rule.text = f"{LEGACY} {rule.text}"
+            rule.text = f"{IPTABLES_LEGACY} {rule.text}"
     hooks = {}
     for name in ("INPUT", "OUTPUT"):
-        chains[f"{LEGACY} {name}"] = chains.pop(name, Chain())
-        hooks[f"{LEGACY} {name}"] = name.lower()
+        chains[f"{IPTABLES_LEGACY} {name}"] = chains.pop(name, Chain())
+        hooks[f"{IPTABLES_LEGACY} {name}"] = name.lower()
     return chains, hooks
 
 
-def program_for(rules: Iterable[str]) -> str:
-    """Return the iptables that has the tables of these rules, as `dropped` returns them."""
-    return LEGACY if all(LEGACY in rule for rule in rules) else "iptables"
+def iptables_program_for(rules: Iterable[str]) -> str:
+    """Return `iptables` or `iptables-legacy`, for rules as `find_dropping_rule` returns them."""
+    return IPTABLES_LEGACY if all(IPTABLES_LEGACY in rule for rule in rules) else "iptables"
 
 
 def dropped(tables: Tables, packet: Packet) -> str:
-    """Return the rule or policy that drops the packet; "" if none surely does."""
+    """Return the rule or policy that drops the packet; "" if none certainly does."""
     packets_hook = "input" if packet.is_in else "output"
     for chains, hooks in tables:
-        walk = _Walk(chains, packet)
+        trace = _Trace(chains, packet)
         for name, hook in hooks.items():
             if hook != packets_hook or name not in chains:
                 continue
-            verdict, rule = walk.through(name)
+            verdict, rule = trace.run_chain(name)
             if verdict == "drop":
                 return rule
             if not verdict and chains[name].policy == "drop":
@@ -110,50 +114,50 @@ def dropped(tables: Tables, packet: Packet) -> str:
 
 Decision = tuple[str, str]  # accept | drop, with the text of the rule that drops
 ACCEPTED: Decision = ("accept", "")
-UNDECIDED: Decision = ("", "")  # the chain is through, and what led there goes on
+UNDECIDED: Decision = ("", "")  # the end of the chain was reached, so the calling chain continues
 
 
 @dataclass(frozen=True)
-class _Walk:
-    """The way of one packet through the chains of a firewall."""
+class _Trace:
+    """The path of one packet through the chains of a firewall."""
 
-    chains: Chains
+    chains: ChainsByName
     packet: Packet
 
-    def through(self, name: str, depth: int = 0) -> Decision:
-        """Return what a chain decides, with those that its rules lead to; `depth` counts these."""
+    def run_chain(self, name: str, depth: int = 0) -> Decision:
+        """Return the decision of a chain and those it jumps to; `depth` counts the jumps so far."""
         if name not in self.chains or depth >= MAX_DEPTH:
             return UNDECIDED
         rules = self.chains[name].rules
         for rule in rules:
-            if not rule.verdict or not rule.takes(self.packet):
+            if not rule.verdict or not rule.matches(self.packet):
                 continue
-            decision = self._decide(rule, depth)
+            decision = self._apply_rule(rule, depth)
             if decision is not None:
                 return decision
         if len(rules) >= MAX_RULES:
-            return ACCEPTED  # maybe: the rest of the chain was not read
+            return ACCEPTED  # possibly, because the rest of the chain was not collected
         return UNDECIDED
 
-    def _decide(self, rule: Rule, depth: int) -> Decision | None:
-        """Return what a rule decides that takes the packet; None if the next rule follows."""
+    def _apply_rule(self, rule: FirewallRule, depth: int) -> Decision | None:
+        """Return the decision of a rule that matches the packet; None to go on to the next rule."""
         if rule.verdict in ("jump", "goto"):
-            return self._follow(rule, depth)
+            return self._follow_jump(rule, depth)
         if rule.verdict == "drop":
-            return ("drop", rule.text) if rule.is_clear else None
-        if rule.verdict == "return" and rule.is_clear:
+            return ("drop", rule.text) if rule.is_understood else None
+        if rule.verdict == "return" and rule.is_understood:
             return UNDECIDED
         return ACCEPTED
 
-    def _follow(self, rule: Rule, depth: int) -> Decision | None:
-        """Return what the chain decides that a rule leads to; None if the next rule follows."""
-        decision = self.through(rule.target, depth + 1)
+    def _follow_jump(self, rule: FirewallRule, depth: int) -> Decision | None:
+        """Return the decision of a rule's target chain; None to go on to the next rule."""
+        decision = self.run_chain(rule.target, depth + 1)
         if decision == ACCEPTED:
             return ACCEPTED
-        if not rule.is_clear:
+        if not rule.is_understood:
             return None  # the packet may not go there at all
         if decision == UNDECIDED and rule.verdict == "jump":
-            return None  # from a jump it comes back
+            return None  # a jump returns to this chain, a goto does not
         return decision
 
 
@@ -163,7 +167,7 @@ VERDICTS = {
     "DROP": "drop",
     "REJECT": "drop",
     "RETURN": "return",
-    # These note or mark a packet, and the next rule follows.
+    # These log or mark a packet, and the next rule follows.
     "LOG": "",
     "NFLOG": "",
     "ULOG": "",
@@ -175,9 +179,9 @@ VERDICTS = {
 }
 
 
-def _iptables(lines: Iterable[str]) -> Chains:
+def _parse_iptables(lines: Iterable[str]) -> ChainsByName:
     """Read what iptables-save prints: `:CHAIN POLICY` and `-A CHAIN …`."""
-    chains: Chains = {}
+    chains: ChainsByName = {}
     for line in lines:
         if line.startswith(":"):
             name, policy, *_ = line[1:].split()
@@ -185,19 +189,19 @@ def _iptables(lines: Iterable[str]) -> Chains:
             chain.policy = VERDICTS.get(policy, "")
         elif line.startswith("-A "):
             try:
-                _, name, *words = shlex.split(line)
+                _, name, *arguments = shlex.split(line)
             except ValueError:  # a quotation that does not end
                 continue
-            rule = _iptables_rule(line, words)
+            rule = _parse_iptables_rule(line, arguments)
             chain = chains.setdefault(name, Chain())
             chain.rules.append(rule)
     return chains
 
 
-def _iptables_rule(text: str, words: list[str]) -> Rule:
+def _parse_iptables_rule(text: str, arguments: list[str]) -> FirewallRule:
     """Read a rule's options: `-s 10.10.0.0/16 ! -p tcp -j DROP`."""
-    rule = Rule(text)
-    unread = iter(words)
+    rule = FirewallRule(text)
+    unread = iter(arguments)
     is_negated = False
     for option in unread:
         if option == "!":
@@ -210,18 +214,18 @@ def _iptables_rule(text: str, words: list[str]) -> Rule:
             break  # what follows is the target's
         if option in ("-m", "--comment"):
             next(unread, "")
-        elif option in OPTIONS:
+        elif option in IPTABLES_OPTIONS:
             value = next(unread, "")
-            condition = OPTIONS[option](value)
+            condition = IPTABLES_OPTIONS[option](value)
             if is_negated:
                 condition = _negated(condition)
             rule.conditions.append(condition)
-        elif option == "--syn" and is_negated:  # what is asked about begins a connection
+        elif option == "--syn" and is_negated:  # a traced packet always begins a connection
             rule.conditions.append(lambda _packet: False)
         elif option == "--syn":
             rule.conditions.append(lambda packet: packet.protocol == "tcp")
         elif option.startswith("-"):
-            rule.is_clear = False
+            rule.is_understood = False
         is_negated = False
     return rule
 
@@ -230,72 +234,72 @@ def _negated(condition: Condition) -> Condition:
     return lambda packet: not condition(packet)
 
 
-def _source(text: str) -> Condition:
-    networks = _networks(text)
-    return lambda packet: _is_in(packet.source, networks)
+def _match_source(text: str) -> Condition:
+    networks = _parse_networks(text)
+    return lambda packet: _is_in_networks(packet.source, networks)
 
 
-def _destination(text: str) -> Condition:
-    networks = _networks(text)
-    return lambda packet: _is_in(packet.destination, networks)
+def _match_destination(text: str) -> Condition:
+    networks = _parse_networks(text)
+    return lambda packet: _is_in_networks(packet.destination, networks)
 
 
-def _networks(text: str) -> list[IPv4Network]:
+def _parse_networks(text: str) -> list[IPv4Network]:
     """Return the networks of `10.0.0.1,10.10.0.0/16`; none if one of them is no IPv4 network."""
-    words = text.split(",")
+    items = text.split(",")
     try:
-        return [IPv4Network(word, strict=False) for word in words]
+        return [IPv4Network(item, strict=False) for item in items]
     except ValueError:
         return []
 
 
-def _is_in(address: str, networks: list[IPv4Network]) -> bool:
+def _is_in_networks(address: str, networks: list[IPv4Network]) -> bool:
     return any(IPv4Address(address) in network for network in networks)
 
 
-def _card_in(name: str) -> Condition:
-    return lambda packet: packet.is_in and _is_card(packet.card, name)
+def _match_in_interface(name: str) -> Condition:
+    return lambda packet: packet.is_in and _is_interface_match(packet.interface, name)
 
 
-def _card_out(name: str) -> Condition:
-    return lambda packet: not packet.is_in and _is_card(packet.card, name)
+def _match_out_interface(name: str) -> Condition:
+    return lambda packet: not packet.is_in and _is_interface_match(packet.interface, name)
 
 
-def _is_card(card: str, name: str) -> bool:
-    """Whether a rule's name means this interface; `eth+` and `eth*` mean all that begin so."""
-    if name.endswith(("+", "*")):
-        return card.startswith(name[:-1])
-    return card == name
+def _is_interface_match(interface: str, pattern: str) -> bool:
+    """Whether a rule's pattern matches this interface; `eth+` and `eth*` match by prefix."""
+    if pattern.endswith(("+", "*")):
+        return interface.startswith(pattern[:-1])
+    return interface == pattern
 
 
-def _protocol(text: str) -> Condition:
+def _match_protocol(text: str) -> Condition:
     return lambda packet: text in (packet.protocol, "all")
 
 
-def _protocols(text: str) -> Condition:
+def _match_any_protocol(text: str) -> Condition:
     protocols = text.lower().split(",")
     return lambda packet: packet.protocol in protocols
 
 
-def _ports(text: str) -> Condition:
-    """Read `22,8300:8302` of iptables or `22,8300-8302` of nftables; names of services are none."""
+def _match_ports(text: str) -> Condition:
+    """Match `22,8300:8302` of iptables or `22,8300-8302` of nftables; service names never match."""
     spans = []
-    words = text.replace(":", "-").split(",")
-    for word in words:
-        first, _, last = word.partition("-")
+    items = text.replace(":", "-").split(",")
+    for item in items:
+        first, _, last = item.partition("-")
         if first.isdigit():
             after_last = int(last or first) + 1
             spans.append(range(int(first), after_last))
     return lambda packet: any(packet.port in span for span in spans)
 
 
-def _state(text: str) -> Condition:
-    """A packet is the first of its connection, so it is new."""
+def _match_state(text: str) -> Condition:
+    """Match connection states. A traced packet is the first of its connection, so it is `new`."""
     is_new = "new" in text.lower().split(",")
     return lambda _packet: is_new
 
 
-def _destination_type(text: str) -> Condition:
+def _match_destination_type(text: str) -> Condition:
     types = text.lower().split(",")
 
     def is_of_type(packet: Packet) -> bool:
@@ -305,66 +309,66 @@ def _destination_type(text: str) -> Condition:
     return is_of_type
 
 
-# The options of iptables that are known here, each by what makes its value a condition.
-OPTIONS: dict[str, ConditionReader] = {
-    "-s": _source,
-    "-d": _destination,
-    "-i": _card_in,
-    "-o": _card_out,
-    "-p": _protocol,
-    "--dport": _ports,
-    "--dports": _ports,
-    "--ctstate": _state,
-    "--state": _state,
-    "--dst-type": _destination_type,
+# The options of iptables that are understood, each with the parser of its value.
+IPTABLES_OPTIONS: dict[str, ConditionParser] = {
+    "-s": _match_source,
+    "-d": _match_destination,
+    "-i": _match_in_interface,
+    "-o": _match_out_interface,
+    "-p": _match_protocol,
+    "--dport": _match_ports,
+    "--dports": _match_ports,
+    "--ctstate": _match_state,
+    "--state": _match_state,
+    "--dst-type": _match_destination_type,
 }
 
-# The same for what rules of nftables compare, by the kind of expression and its key or field.
-NFT_SELECTORS: dict[tuple[str, str], ConditionReader] = {
-    ("payload", "dport"): _ports,
-    ("payload", "saddr"): _source,
-    ("payload", "daddr"): _destination,
-    ("payload", "protocol"): _protocol,
-    ("meta", "iifname"): _card_in,
-    ("meta", "oifname"): _card_out,
-    ("meta", "iif"): _card_in,
-    ("meta", "l4proto"): _protocols,
-    ("ct", "state"): _state,
-    ("ct", "status"): _state,  # `dnat`, for one, which no new packet has
+# The same for the comparisons of nftables, by the kind of expression and its key or field.
+NFT_SELECTORS: dict[tuple[str, str], ConditionParser] = {
+    ("payload", "dport"): _match_ports,
+    ("payload", "saddr"): _match_source,
+    ("payload", "daddr"): _match_destination,
+    ("payload", "protocol"): _match_protocol,
+    ("meta", "iifname"): _match_in_interface,
+    ("meta", "oifname"): _match_out_interface,
+    ("meta", "iif"): _match_in_interface,
+    ("meta", "l4proto"): _match_any_protocol,
+    ("ct", "state"): _match_state,
+    ("ct", "status"): _match_state,  # `dnat`, for one, which no new packet has
 }
 
 
-def _nftables(objects: Iterable[JsonObject]) -> Table:
+def _parse_nftables(objects: Iterable[JsonObject]) -> Table:
     """Read the objects of libnftables-json(5). A chain is named `FAMILY TABLE CHAIN` here."""
-    chains: Chains = {}
+    chains: ChainsByName = {}
     hooks: Hooks = {}
     for nft_object in objects:
-        row = nft_row(nft_object)
-        table = f"{row.get('family')} {row.get('table')}"
+        attributes = nft_row(nft_object)
+        table = f"{attributes.get('family')} {attributes.get('table')}"
         if "chain" in nft_object:
-            name = f"{table} {row['name']}"
+            name = f"{table} {attributes['name']}"
             chain = chains.setdefault(name, Chain())
-            chain.policy = str(row.get("policy", ""))
-            if row.get("type") == "filter" and row.get("hook"):
-                hooks[name] = str(row["hook"])
-        elif row:
-            name = f"{table} {row['chain']}"
-            expressions = row.get("expr") or ()
-            rule = _nft_rule(name, table, expressions)
+            chain.policy = str(attributes.get("policy", ""))
+            if attributes.get("type") == "filter" and attributes.get("hook"):
+                hooks[name] = str(attributes["hook"])
+        elif attributes:
+            name = f"{table} {attributes['chain']}"
+            expressions = attributes.get("expr") or ()
+            rule = _parse_nft_rule(name, table, expressions)
             chain = chains.setdefault(name, Chain())
             chain.rules.append(rule)
     return chains, hooks
 
 
-def _nft_rule(name: str, table: str, expressions: Iterable[JsonObject]) -> Rule:
+def _parse_nft_rule(name: str, table: str, expressions: Iterable[JsonObject]) -> FirewallRule:
     """Read a rule's expressions, each an object with one key: `{"accept": null}`."""
-    rule = Rule(f"nft rule of {name}")
+    rule = FirewallRule(f"nft rule of {name}")
     for expression in expressions:
         kind, value = next(iter(expression.items()))
         if kind == "match":
-            condition = _match(value)
+            condition = _parse_nft_match(value)
             if condition is None:
-                rule.is_clear = False
+                rule.is_understood = False
             else:
                 rule.conditions.append(condition)
         elif kind in ("accept", "drop", "return"):
@@ -375,18 +379,18 @@ def _nft_rule(name: str, table: str, expressions: Iterable[JsonObject]) -> Rule:
             rule.verdict = kind
             rule.target = f"{table} {value['target']}"
         elif kind == "vmap":
-            # A map from what a packet has to verdicts, which may accept it. By the state of the
-            # connection, it decides on packets that are not the first.
+            # A verdict map may accept the packet. One that is keyed by the connection's state only
+            # decides on packets that are not the first.
             map_key = value.get("key") or {}
             if "ct" not in map_key:
                 rule.verdict = "accept"
-                rule.is_clear = False
+                rule.is_understood = False
         elif kind not in ("counter", "log"):
-            rule.is_clear = False
+            rule.is_understood = False
     return rule
 
 
-def _match(comparison: JsonObject) -> Condition | None:
+def _parse_nft_match(comparison: JsonObject) -> Condition | None:
     """Return the condition that a comparison makes; None if it is not known here."""
     left = dict(comparison["left"])
     kind, selector = next(iter(left.items()), ("", {}))
@@ -394,41 +398,41 @@ def _match(comparison: JsonObject) -> Condition | None:
         return None
     selected = selector.get("key") or selector.get("field")
     key = (kind, selected)
-    text = ",".join(_words(comparison["right"]))
+    text = ",".join(_nft_values(comparison["right"]))
     if key not in NFT_SELECTORS or "?" in text:
         return None
     condition = NFT_SELECTORS[key](text)
     if key == ("payload", "dport"):
         protocol = str(selector.get("protocol"))
-        condition = _of_protocol(protocol, condition)
+        condition = _restrict_to_protocol(protocol, condition)
     if comparison["op"] == "!=":
         condition = _negated(condition)
     return condition
 
 
-def _of_protocol(protocol: str, ports: Condition) -> Condition:
-    """The same ports, of this protocol alone; `th` is nftables' word for any."""
+def _restrict_to_protocol(protocol: str, ports: Condition) -> Condition:
+    """Restrict a condition on ports to one protocol; in nftables, `th` stands for any."""
     return lambda packet: protocol in ("th", packet.protocol) and ports(packet)
 
 
-def _words(value: Any) -> list[str]:
+def _nft_values(value: Any) -> list[str]:
     """Return a comparison's right side as iptables has it: `8300-8302`, `10.10.0.0/16`.
 
     `?` stands for what is not known here, such as a named set.
     """
     if isinstance(value, (str, int)):
-        word = str(value)
-        is_named_set = word.startswith("@")
-        return ["?"] if is_named_set else [word]
+        text = str(value)
+        is_named_set = text.startswith("@")
+        return ["?"] if is_named_set else [text]
     if isinstance(value, list):
-        words = []
+        values = []
         for member in value:
-            words += _words(member)
-        return words
+            values += _nft_values(member)
+        return values
     if not isinstance(value, dict):
         return ["?"]
     if "set" in value:
-        return _words(value["set"])
+        return _nft_values(value["set"])
     if "range" in value:
         first, last = value["range"]
         return [f"{first}-{last}"]

@@ -1,6 +1,10 @@
-"""Whether what a node is for works. These checks know no causes: explain.py adds the change.
+"""Checks that the node does its job: resolves names, writes to disks, runs and serves containers.
 
-They come last in the order of blame: where another check has found the cause, it says more.
+These checks see only symptoms, and correlate.py adds the change that caused them. They come last,
+because another check that has found the cause says more.
+
+The names of active probes, such as `mount /srv` or `port 80 of container web`, are identifiers that
+are stored in the baseline. So the checks may parse them.
 """
 
 from __future__ import annotations
@@ -12,115 +16,126 @@ from functools import partial
 
 from nodeagent import paths
 from nodeagent.diagnose.baseline.describe_change import date
+from nodeagent.diagnose.checks.engine_common import REQUIRES_ENGINE
 from nodeagent.diagnose.facts import Source, active_probes, workloads
 from nodeagent.diagnose.facts.active_probes import NO_TRIALS, Trials
 from nodeagent.diagnose.facts.preconditions import CLOCK
 from nodeagent.diagnose.facts.workloads import Aside, Container
-from nodeagent.diagnose.findings import Facts, Finding, note, settling, warning
+from nodeagent.diagnose.findings import Facts, Finding, failure, note, post_startup_check, warning
 from nodeagent.steps.node.dns import ADDRESS
 
-LIVE = ("unit.docker", "eng.socket")
-JUST_ENDED_S = 10.0  # somebody, or the Engine, may be about to start it again
-JUST_BEGUN_S = 20.0  # its program may not listen yet
-MAX_RESTARTS = 2  # that may be a coincidence
-LONGEST_ERROR = 200
-IF_MEANT = "if it is meant to be so: nodeagent changes --remember"
+JUST_EXITED_S = 10.0  # somebody, or the Engine, may be about to start it again
+JUST_STARTED_S = 20.0  # its program may not listen yet
+MAX_RESTARTS = 2  # this many may be a coincidence
+MAX_ERROR_LENGTH = 200
+IF_INTENDED = "if this is intended: nodeagent changes --remember"
 
 
-def _failed(facts: Facts, source: Source[Trials]) -> dict[str, str]:
-    return facts.newer(source, NO_TRIALS)["failed"]
+def _failed_probes(facts: Facts, source: Source[Trials]) -> dict[str, str]:
+    """Return the error of each probe that succeeded in the baseline and fails now, by its name."""
+    return facts.if_collected(source, NO_TRIALS)["failed"]
 
 
-def _names(facts: Facts) -> Iterator[Finding]:
-    failed = _failed(facts, active_probes.NAMES)
-    for name, words in list(failed.items())[:1]:
-        if name.startswith(active_probes.IN_CONTAINER):  # the machine's own come first, and resolve
-            marks = f"53 {ADDRESS} {paths.DAEMON_JSON}"
-            yield warning(cause=f"{name} does not resolve any more: {words}", marks=marks)
+def _check_names(facts: Facts) -> Iterator[Finding]:
+    """Report the first name that no longer resolves, on the machine or in a container."""
+    failed = _failed_probes(facts, active_probes.NAMES)
+    for name, error in list(failed.items())[:1]:
+        # The machine's own probes come first, so they have all succeeded.
+        if name.startswith(active_probes.IN_CONTAINER):
+            keywords = f"53 {ADDRESS} {paths.DAEMON_JSON}"
+            yield warning(cause=f"{name} does not resolve any more: {error}", keywords=keywords)
             return
-        yield Finding(
-            cause=f"{name} does not resolve on this machine any more: {words}",
+        yield failure(
+            cause=f"{name} does not resolve on this machine any more: {error}",
             evidence=(f"getaddrinfo fails for {', '.join(failed)}",),
             fix=(f"getent ahosts {shlex.quote(name.split()[-1])}",),
             explains=("use.packages",),
-            marks=f"53 {' '.join(facts.maybe('net.dns').get('answers', ()))}",
+            keywords=f"53 {' '.join(facts.known_object('net.dns').get('answers', ()))}",
         )
 
 
-def _disks(facts: Facts) -> Iterator[Finding]:
-    for name, words in _failed(facts, active_probes.DISKS).items():
-        place = name.removeprefix("mount ")
-        if place != name:
-            cause = f"the disk at {place} is not mounted any more"
-            yield Finding(cause=cause, evidence=(f"findmnt {place}: {words}", IF_MEANT))
+def _check_disks(facts: Facts) -> Iterator[Finding]:
+    """Report disks that are no longer mounted, and paths that can no longer be read or written."""
+    for name, error in _failed_probes(facts, active_probes.DISKS).items():
+        mount_point = name.removeprefix("mount ")
+        if mount_point != name:
+            cause = f"the disk at {mount_point} is not mounted any more"
+            yield failure(cause=cause, evidence=(f"findmnt {mount_point}: {error}", IF_INTENDED))
         else:
             path = shlex.quote(name.partition(" as ")[0].split(" ")[-1])
             is_of_user = " as user " in name
             yield Finding(
-                cause=f"cannot {name}: {words}",
-                evidence=(IF_MEANT,) if is_of_user else (),
+                cause=f"cannot {name}: {error}",
+                evidence=(IF_INTENDED,) if is_of_user else (),
                 severity="warn" if is_of_user else "fail",
-                marks="/etc/group" if name.startswith("use ") else "",
-                fix=(f"du -xh -d2 {path} | sort -h | tail",) if "No space" in words else (),
+                keywords="/etc/group" if name.startswith("use ") else "",
+                fix=(f"du -xh -d2 {path} | sort -h | tail",) if "No space" in error else (),
                 explains=("use.ports", "use.packages"),
             )
 
 
-def _containers(facts: Facts) -> Iterator[Finding]:
-    for program, words in list(_failed(facts, active_probes.RUNTIME).items())[:1]:
-        yield Finding(
-            cause=f"no container starts, for containerd cannot run {program}: {words}",
+def _check_containers(facts: Facts) -> Iterator[Finding]:
+    """Report a runtime that cannot be executed, and containers that should run but do not."""
+    for program, error in list(_failed_probes(facts, active_probes.RUNTIME).items())[:1]:
+        yield failure(
+            cause=f"no container starts, for containerd cannot run {program}: {error}",
             explains=("use.tasks",),
-            marks=f"{active_probes.CONTAINERD} /usr/local/sbin/{program} /usr/sbin/{program}",
+            keywords=f"{active_probes.CONTAINERD} /usr/local/sbin/{program} /usr/sbin/{program}",
         )
     now = facts[CLOCK]["now"]
-    for container in facts.newer(workloads.CONTAINERS, []):
-        trouble = _trouble(container)
-        if not trouble:
+    for container in facts.if_collected(workloads.CONTAINERS, []):
+        problem = _container_problem(container)
+        if not problem:
             continue
-        words = container["last_words"]
-        evidence = (f"its last words: {words}",) if words else ()
-        has_just_ended = now - container["ended_at"] < JUST_ENDED_S
+        last_output = container["last_words"]
+        evidence = (f"its last output: {last_output}",) if last_output else ()
+        has_just_exited = now - container["ended_at"] < JUST_EXITED_S
         yield Finding(
-            cause=f"container {container['name']} {trouble}"[:300],
-            evidence=(*evidence, *_taken_port(container)),
-            fix=(_revival(container),),
+            cause=f"container {container['name']} {problem}"[:300],
+            evidence=(*evidence, *_port_conflict_evidence(container)),
+            fix=(_container_fix(container),),
             severity="fail" if container["did_run"] else "warn",
-            may_pass=container["state"] == "exited" and has_just_ended and not container["error"],
+            is_transient=container["state"] == "exited"
+            and has_just_exited
+            and not container["error"],
             explains=("eng.containers", "use.ports"),
-            marks=_marks(container),
+            keywords=_container_keywords(container),
         )
 
 
-def _trouble(container: Container) -> str:
-    """Return what is wrong with a container that is meant to run; "" for nothing."""
+def _container_problem(container: Container) -> str:
+    """Return what is wrong with a container that should run; "" for nothing."""
     state = container["state"]
     if state == "running":
         if container["is_frozen"]:
             return "hangs: its process was stopped by a signal"
         return "is unhealthy" if container["health"] == "unhealthy" else ""
-    is_to_stay = container["had_policy"] or container["policy"] in ("always", "unless-stopped")
+    should_keep_running = container["had_policy"] or container["policy"] in (
+        "always",
+        "unless-stopped",
+    )
     is_a_server = bool(container["ports"])
-    if container["error"] and (is_to_stay or is_a_server):
-        return f"does not start: {_gist(container['error'])}"
+    if container["error"] and (should_keep_running or is_a_server):
+        return f"does not start: {_shorten_error(container['error'])}"
     reason = f"exit status {container['exit_code']}"
     if container["is_killed"]:
         reason = "out of memory"
     if state == "restarting" and container["restarts"] > MAX_RESTARTS and container["did_run"]:
         return f"keeps exiting: {reason}"
     has_failed = container["exit_code"] and (is_a_server or container["policy"] != "no")
-    if state == "exited" and (is_to_stay or (container["did_run"] and has_failed)):
+    if state == "exited" and (should_keep_running or (container["did_run"] and has_failed)):
         return f"ended at {date(container['ended_at'])}, and does not run: {reason}"
     return ""
 
 
-def _gist(error: str) -> str:
-    """Return the end of an error of the Engine's: the cause stands behind all who passed it on."""
+def _shorten_error(error: str) -> str:
+    """Return the end of an Engine's error, without ids: the cause comes after all its wrappers."""
     text = re.sub(r" \(?[0-9a-f]{64}\)?", "", error)
-    return text if len(text) <= LONGEST_ERROR else f"…{text[-LONGEST_ERROR:]}"
+    return text if len(text) <= MAX_ERROR_LENGTH else f"…{text[-MAX_ERROR_LENGTH:]}"
 
 
-def _revival(container: Container) -> str:
+def _container_fix(container: Container) -> str:
+    """Return the command that gets a container running, or shows why it does not."""
     name = shlex.quote(container["name"])
     if container["is_frozen"]:
         return f"kill -CONT {int(container['pid'])}"
@@ -129,8 +144,8 @@ def _revival(container: Container) -> str:
     return f"docker start {name}"
 
 
-def _taken_port(container: Container) -> tuple[str, ...]:
-    """Return who has a port that a container wants, and the way round where that is the node."""
+def _port_conflict_evidence(container: Container) -> tuple[str, ...]:
+    """Return how to find what holds a container's port, or a workaround for port 53."""
     taken = re.search(r":(\d+)\S* (bind: |failed: )?(address|port is) already", container["error"])
     if taken is None:
         return ()
@@ -144,137 +159,178 @@ def _taken_port(container: Container) -> tuple[str, ...]:
     )
 
 
-def _marks(container: Container) -> str:
+def _container_keywords(container: Container) -> str:
+    """Return a container's ports, mount sources and log addresses, to match changes with."""
     return " ".join((*container["ports"], *container["mounts"].values(), *container["logs"][1:]))
 
 
-def _tasks(facts: Facts) -> Iterator[Finding]:
-    for lack in facts.newer(workloads.LACKS, []):
-        service = lack["service"]
-        how = f"runs {lack['count']} tasks" if lack["count"] else "does not run on this node"
-        look = f"docker service ps --no-trunc {shlex.quote(service)}"
-        aside = [each for each in facts.known(workloads.ASIDE) or () if each["kind"] == "node"]
-        waits = aside if "not available" in lack["error"] else []
-        evidence = [_aside_finding(each).cause for each in waits]
-        if lack.get("constraints") and "constraints" in lack["error"]:
-            evidence.append(f"its constraints: {lack['constraints']}")
-        yield Finding(
-            cause=f"service {service} {how}: {_gist(lack['error'])}",
+def _check_tasks(facts: Facts) -> Iterator[Finding]:
+    """Report services that lack tasks, with the drained nodes that they may be waiting for."""
+    for shortfall in facts.if_collected(workloads.LACKS, []):
+        service = shortfall["service"]
+        problem = f"runs {shortfall['count']} tasks"
+        list_tasks = f"docker service ps --no-trunc {shlex.quote(service)}"
+        if not shortfall["count"]:
+            problem = "does not run on this node"
+            list_tasks = f"# on a server: {list_tasks}"
+        drained_nodes = [
+            each for each in facts.known(workloads.ASIDE) or () if each["kind"] == "node"
+        ]
+        awaited_nodes = drained_nodes if "not available" in shortfall["error"] else []
+        node_findings = [_out_of_service_finding(node) for node in awaited_nodes]
+        evidence = [finding.cause for finding in node_findings]
+        if shortfall.get("constraints") and "constraints" in shortfall["error"]:
+            evidence.append(f"its constraints: {shortfall['constraints']}")
+        yield failure(
+            cause=f"service {service} {problem}: {_shorten_error(shortfall['error'])}",
             evidence=tuple(evidence),
-            may_pass=lack.get("is_new", False),
-            fix=tuple(_aside_finding(each).fix[0] for each in waits)
-            or (look if lack["count"] else f"# on a server: {look}",),
+            is_transient=shortfall.get("is_new", False),
+            fix=tuple(finding.fix[0] for finding in node_findings) or (list_tasks,),
             explains=("use.ports",),
         )
 
 
-def _ports(facts: Facts) -> Iterator[Finding]:
+def _check_ports(facts: Facts) -> Iterator[Finding]:
+    """Report published ports that no longer answer, from this machine or from outside."""
     now = facts[CLOCK]["now"]
-    running = {active_probes.title(each): each for each in facts.newer(workloads.CONTAINERS, [])}
-    failed = _failed(facts, active_probes.PORTS)
-    for name, words in failed.items():
+    running = {
+        active_probes.title(each): each for each in facts.if_collected(workloads.CONTAINERS, [])
+    }
+    failed = _failed_probes(facts, active_probes.PORTS)
+    for name, error in failed.items():
         container = running.get(name.partition(" of ")[2])
         if container is not None:
-            is_young = now - container["began_at"] < JUST_BEGUN_S
-            yield Finding(
-                cause=f"{name} does not answer any more: {words}",
-                evidence=(IF_MEANT,),
+            is_young = now - container["began_at"] < JUST_STARTED_S
+            yield failure(
+                cause=f"{name} does not answer any more: {error}",
+                evidence=(IF_INTENDED,),
                 fix=(f"docker logs --tail 20 {shlex.quote(container['name'])}",),
-                may_pass=is_young or container["health"] == "starting",
-                marks=container["name"],
+                is_transient=is_young or container["health"] == "starting",
+                keywords=container["name"],
             )
-    for name, words in _failed(facts, active_probes.FROM_OUTSIDE).items():
+    for name, error in _failed_probes(facts, active_probes.FROM_OUTSIDE).items():
         if name.partition(",")[0] not in failed:
-            report = Finding if name.startswith("port") else warning
-            yield report(cause=f"{name.replace(',', '')} is closed now", evidence=(words, IF_MEANT))
+            make_finding = failure if name.startswith("port") else warning
+            yield make_finding(
+                cause=f"{name.replace(',', '')} is closed now", evidence=(error, IF_INTENDED)
+            )
 
 
-def _logs(facts: Facts) -> Iterator[Finding]:
-    trouble = facts.newer(workloads.DEFAULT_LOGS, "")
-    if trouble:
-        yield Finding(
-            cause=f"no new container starts, for nobody takes its log: {trouble}",
+def _check_logs(facts: Facts) -> Iterator[Finding]:
+    """Report log drivers whose endpoint does not answer, so that containers do not start."""
+    default_driver_error = facts.if_collected(workloads.DEFAULT_LOGS, "")
+    if default_driver_error:
+        yield failure(
+            cause=f"no new container starts, for nobody takes its log: {default_driver_error}",
             evidence=(f"{paths.DAEMON_JSON}: log-driver",),
             explains=("use.containers", "use.tasks", "eng.cfg.agent", "eng.cfg.drift"),
         )
-    for name, words in _failed(facts, active_probes.LOG_LISTENERS).items():
+    for name, error in _failed_probes(facts, active_probes.LOG_LISTENERS).items():
         yield warning(
-            cause=f"nobody answers as {name}: it would not start again", evidence=(words,)
+            cause=f"nobody answers as {name}: it would not start again", evidence=(error,)
         )
 
 
-def _packages(facts: Facts) -> Iterator[Finding]:
-    words = _failed(facts, active_probes.PACKAGE_SOURCES).get(active_probes.APT)
+def _check_packages(facts: Facts) -> Iterator[Finding]:
+    """Report that `apt-get update` fails, in the active probe or in the agent's last update."""
+    error = _failed_probes(facts, active_probes.PACKAGE_SOURCES).get(active_probes.APT)
     works_again = (
-        active_probes.APT in facts.newer(active_probes.PACKAGE_SOURCES, NO_TRIALS)["worked"]
+        active_probes.APT in facts.if_collected(active_probes.PACKAGE_SOURCES, NO_TRIALS)["worked"]
     )
-    if not words and not works_again:
-        words = facts.newer(workloads.UPDATES, "")
-    if words:
+    if not error and not works_again:
+        error = facts.if_collected(workloads.UPDATES, "")
+    if error:
         yield warning(
-            cause=f"this machine gets no updates: {words}"[:200],
-            evidence=(f"{active_probes.APT}: {words}",) if len(words) > 170 else (),
+            cause=f"this machine gets no updates: {error}"[:200],
+            evidence=(f"{active_probes.APT}: {error}",) if len(error) > 170 else (),
             fix=(active_probes.APT,),
-            marks="443" if "https" in words else "80",
+            keywords="443" if "https" in error else "80",
         )
 
 
-def _aside(facts: Facts) -> Iterator[Finding]:
-    """A warning until its owner has said that he means it, and a note for as long as it lasts."""
-    for aside in facts.newer(workloads.ASIDE, []):
-        yield _aside_finding(aside)
+def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
+    """Report what was drained, scaled to 0, paused, stopped or put in maintenance.
+
+    That is a warning until the owner has accepted it into the baseline, and a note from then on.
+    """
+    for entry in facts.if_collected(workloads.ASIDE, []):
+        yield _out_of_service_finding(entry)
     now = facts[CLOCK]["now"]
-    for container in facts.newer(workloads.CONTAINERS, []):
+    for container in facts.if_collected(workloads.CONTAINERS, []):
         name = container["name"]
         if container["state"] == "paused":
-            report = warning if container["did_run"] or container["service"] else note
-            yield report(
+            make_finding = warning if container["did_run"] or container["service"] else note
+            yield make_finding(
                 cause=f"container {name} was paused", fix=(f"docker unpause {shlex.quote(name)}",)
             )
         elif container["state"] == "stopped" and (
             container["policy"] != "no" or container["had_policy"]
         ):
-            report = partial(warning, evidence=(IF_MEANT,)) if container["did_run"] else note
-            yield report(
+            make_finding = (
+                partial(warning, evidence=(IF_INTENDED,)) if container["did_run"] else note
+            )
+            yield make_finding(
                 cause=f"container {name} was stopped by hand at {date(container['ended_at'])}",
                 fix=(f"docker start {shlex.quote(name)}",),
-                may_pass=now - container["ended_at"] < JUST_ENDED_S,
+                is_transient=now - container["ended_at"] < JUST_EXITED_S,
             )
 
 
-def _aside_finding(aside: Aside) -> Finding:
-    name, how, since = aside["name"], aside["how"], date(aside["since"])
-    report = partial(warning, evidence=(IF_MEANT,)) if aside["is_new"] else note
-    if aside["kind"] == "node":
+def _out_of_service_finding(entry: Aside) -> Finding:
+    """Return the finding for a drained node, a service scaled to 0, or maintenance in Consul."""
+    name, how, since = entry["name"], entry["how"], date(entry["since"])
+    make_finding = partial(warning, evidence=(IF_INTENDED,)) if entry["is_new"] else note
+    if entry["kind"] == "node":
         state = "drained" if how == "drain" else "paused"
-        return report(
+        return make_finding(
             cause=f"node {name} gets no tasks: it is {state} in the Swarm since {since}",
             fix=(f"docker node update --availability active {shlex.quote(name)}  # on a server",),
         )
-    if aside["kind"] == "service":
+    if entry["kind"] == "service":
         scale = shlex.quote(f"{name}={how}")
-        return report(
+        return make_finding(
             cause=f"service {name} was scaled to 0 at {since}",
             fix=(f"docker service scale --detach {scale}",),
         )
     service = name.removeprefix("node").removeprefix("service ")
     which = f" -service={shlex.quote(service)}" if service else ""
-    return report(
+    return make_finding(
         cause=f"Consul leaves {name if service else 'this node'} out of its answers: "
         f"in maintenance since {since}",
-        evidence=(f"its reason: {how[:200]}", *((IF_MEANT,) if aside["is_new"] else ())),
+        evidence=(f"its reason: {how[:200]}", *((IF_INTENDED,) if entry["is_new"] else ())),
         fix=(f"nodeagent consul maint -disable{which}",),
         explains=("consul.dns", "consul.services", "use.names"),
     )
 
 
 CHECKS = (
-    settling("use.names", "use", "names resolve that did so before", _names),
-    settling("use.disks", "use", "disks are mounted, and take what is written", _disks),
-    settling("use.logs", "use", "somebody takes the logs of containers", _logs),
-    settling("use.containers", "use", "containers run that are meant to", _containers, LIVE),
-    settling("use.tasks", "use", "services have their tasks", _tasks, LIVE),
-    settling("use.ports", "use", "published ports answer that did so before", _ports, LIVE),
-    settling("use.packages", "use", "the sources of packages answer", _packages),
-    settling("use.aside", "use", "nothing was drained, stopped or put in maintenance", _aside),
+    post_startup_check("use.names", "use", "names resolve that did so before", _check_names),
+    post_startup_check(
+        "use.disks", "use", "disks are mounted, and take what is written", _check_disks
+    ),
+    post_startup_check("use.logs", "use", "somebody takes the logs of containers", _check_logs),
+    post_startup_check(
+        "use.containers",
+        "use",
+        "containers that should run are running",
+        _check_containers,
+        REQUIRES_ENGINE,
+    ),
+    post_startup_check(
+        "use.tasks", "use", "services have their tasks", _check_tasks, REQUIRES_ENGINE
+    ),
+    post_startup_check(
+        "use.ports",
+        "use",
+        "published ports answer that did so before",
+        _check_ports,
+        REQUIRES_ENGINE,
+    ),
+    post_startup_check("use.packages", "use", "the sources of packages answer", _check_packages),
+    post_startup_check(
+        "use.aside",
+        "use",
+        "nothing was drained, stopped or put in maintenance",
+        _check_out_of_service,
+    ),
 )

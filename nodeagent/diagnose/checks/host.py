@@ -1,11 +1,11 @@
-"""Checks of the machine itself: disks, memory, clock, identity, kernel.
+"""Checks the machine itself: disks, memory, clock, identity, kernel.
 
 Each check is a generator: it gets the facts of a node and yields a finding for each thing that is
-wrong, or none. `CHECKS` at the end gives every one its id; docs/diagnose/ has a page for each id.
+wrong. `CHECKS` at the end gives each its id, and docs/diagnose/ has a page for each id.
 
-Facts come from diagnose/facts/host.py, and may be those of another machine (`--facts FILE`), so no
-check looks at the machine itself. To ask for a fact that could not be read raises NotKnownError,
-and the check is then reported as unknown.
+The facts come from diagnose/facts/host.py, and may be those of another machine (`--facts FILE`), so
+no check inspects the machine itself. Indexing with a fact that could not be read raises
+NotKnownError, and the check is then reported as unknown.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime, timezone
-from functools import partial
 from typing import Any
 
 from nodeagent import paths
@@ -34,8 +33,16 @@ from nodeagent.diagnose.facts.host import (
     Memory,
 )
 from nodeagent.diagnose.facts.network import CARDS, LISTENERS, PEERS
-from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
-from nodeagent.diagnose.step_findings import MAX_CAUSE, find_step, step_findings
+from nodeagent.diagnose.findings import (
+    Check,
+    Facts,
+    Finding,
+    Severity,
+    failure,
+    post_startup_check,
+    warning,
+)
+from nodeagent.diagnose.step_findings import MAX_CAUSE_LENGTH, find_step, step_findings
 from nodeagent.machine.model import short_name
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 from nodeagent.steps.node.identity import NODE_NAME, Record
@@ -43,34 +50,30 @@ from nodeagent.steps.node.identity import NODE_NAME, Record
 GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
 # disk.
-WRITERS = (
+BROKEN_WITHOUT_DISK = (
     *("unit.*", "consul.*", "swarm.*", "ag.status", "ag.silent", "use.disks"),
     *("eng.socket", "eng.dataroot", "eng.storage", "eng.containers", "eng.containerd"),
 )
-# The checks that fail on a machine that the rest of its cluster does not understand.
-CLUSTER = ("consul.*", "swarm.*", "eng.port", "eng.clusterstore", "ag.status")
-SKEW_S = 60.0
-MUCH_SKEW_S = 3600.0  # Swarm's certificates are valid an hour before they are made
-UNSYNCED_S = 900.0  # for as long a time service may look for its servers
-RECENT_S = 3600.0  # for as long a kill is worth a warning after which all went on
-VACUUM = "journalctl --vacuum-size=200M"
+# The checks that fail on a machine that cannot communicate with the rest of its cluster.
+BROKEN_WITHOUT_CLUSTER = ("consul.*", "swarm.*", "eng.port", "eng.clusterstore", "ag.status")
+MAX_SKEW_S = 60.0
+FATAL_SKEW_S = 3600.0  # Swarm's certificates are valid an hour before they are made
+MAX_UNSYNCED_S = 900.0  # how long after boot a time service may take to reach its servers
+RECENT_OOM_KILL_S = 3600.0  # how long an OOM kill stays a warning after everything has recovered
+VACUUM_JOURNAL = "journalctl --vacuum-size=200M"
 TIME_UNITS = (  # each with its length in s
     ("days", 86400),
     ("hours", 3600),
     ("minutes", 60),
 )
 
-unwritable = partial(Finding, explains=WRITERS)
-# With a wrong clock certificates are not valid yet, or not any more.
-wrong_time = partial(
-    Finding,
-    fix=("timedatectl set-ntp true; systemctl restart systemd-timesyncd", "timedatectl"),
-    explains=(*CLUSTER, "host.clock.sync"),
-)
+SYNC_CLOCK = ("timedatectl set-ntp true; systemctl restart systemd-timesyncd", "timedatectl")
+# With a wrong clock, certificates are not valid yet, or no longer.
+BROKEN_BY_WRONG_CLOCK = (*BROKEN_WITHOUT_CLUSTER, "host.clock.sync")
 
 
 def _is_active(units: Mapping[str, Any], name: str) -> bool:
-    """Whether a unit runs, by the facts `units`."""
+    """Whether a unit is active, according to the fact `units`."""
     properties = units.get(name, {})
     return bool(properties.get("ActiveState") == "active")
 
@@ -78,39 +81,40 @@ def _is_active(units: Mapping[str, Any], name: str) -> bool:
 def _file_systems(facts: Facts) -> Iterator[tuple[str, FileSystem]]:
     """Yield each file system once, with the first of our directories that is on it.
 
-    Facts are taken by directory. Two that agree in size and, roughly, in what is free are on one
-    file system: what is free changes from one look to the next.
+    The facts are collected per directory. Two directories count as one file system if they agree in
+    size, and roughly in free space, which changes between two measurements.
     """
     known = set()
     for directory, space in facts[DISKS]["places"].items():
-        likeness = (
+        fingerprint = (
             space["size_bytes"],
             space["files"],
             space["is_read_only"],
             space["free_bytes"] // (128 << 20),
             space["free_files"] // 1024,
         )
-        if likeness not in known:
-            known.add(likeness)
+        if fingerprint not in known:
+            known.add(fingerprint)
             yield directory, space
 
 
-def _readonly(facts: Facts) -> Iterator[Finding]:
-    """A kernel makes a file system read-only after an error of its disk, and the rest runs on."""
+def _check_read_only(facts: Facts) -> Iterator[Finding]:
+    """Find read-only file systems. The kernel remounts one so after a disk error, and runs on."""
     for directory, space in _file_systems(facts):
         if space["is_read_only"]:
-            yield unwritable(
+            yield failure(
                 cause=f"{directory} is mounted read-only: nothing can be written there",
                 evidence=(f"statvfs {directory}: ST_RDONLY",),
                 fix=("dmesg | grep -i -E 'error|remount'", f"mount -o remount,rw {directory}"),
+                explains=BROKEN_WITHOUT_DISK,
             )
 
 
-def _space(facts: Facts) -> Iterator[Finding]:
+def _check_space(facts: Facts) -> Iterator[Finding]:
     """Find disks that are full, or will be soon.
 
-    Full means less than 5 % free and less than 512 MiB: the second holds for disks from 10 GiB. In
-    the same way nearly full means less than 10 % and less than 10 GiB.
+    Full means less than 5 % and less than 512 MiB free; the second limit is the lower one for disks
+    from 10 GiB. Likewise, nearly full means less than 10 % and less than 10 GiB.
     """
     for directory, space in _file_systems(facts):
         size = space["size_bytes"]
@@ -119,38 +123,44 @@ def _space(facts: Facts) -> Iterator[Finding]:
         is_nearly_full = free < min(size / 10, 10 * GIB)
         if space["is_read_only"] or not (is_full or is_nearly_full):
             continue
-        report = unwritable if is_full else warning
+        severity: Severity = "fail" if is_full else "warn"
+        explains = BROKEN_WITHOUT_DISK if is_full else ()
         state = "is full" if is_full else "is nearly full"
         evidence = f"df {directory}: {100 * free / size:.1f} % free"
-        deleted = _deleted_file(facts, size)
+        deleted = _big_deleted_file(facts, size)
         if deleted is not None:
             holder = f"{deleted['program']} (pid {deleted['pid']})"
-            held = f"{holder} holds a deleted file of {_size(deleted['size_bytes'])} open"
-            yield report(
+            held = f"{holder} holds a deleted file of {_format_size(deleted['size_bytes'])} open"
+            yield Finding(
                 cause=f"the disk of {directory} {state}: {held}",
                 evidence=(f"{deleted['descriptor']}: {deleted['path']} (deleted)", evidence),
-                fix=(_release(deleted),),
+                fix=(_free_deleted_file_command(deleted),),
+                severity=severity,
+                explains=explains,
             )
             continue
         biggest_logs = facts[DISKS]["biggest"]
-        logs = [f"{path}: {_size(size_bytes)}" for path, size_bytes in biggest_logs]
-        yield report(
-            cause=f"the disk of {directory} {state}: {_size(free)} of {_size(size)} are free",
+        logs = [f"{path}: {_format_size(size_bytes)}" for path, size_bytes in biggest_logs]
+        yield Finding(
+            cause=f"the disk of {directory} {state}: "
+            f"{_format_size(free)} of {_format_size(size)} are free",
             evidence=(evidence, *logs),
-            fix=(f"du -xh -d2 {directory} | sort -h | tail", VACUUM, "docker image prune"),
+            fix=(f"du -xh -d2 {directory} | sort -h | tail", VACUUM_JOURNAL, "docker image prune"),
+            severity=severity,
+            explains=explains,
         )
 
 
-def _deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
+def _big_deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
     """Return the biggest deleted file on the disk of this size, if it alone keeps the disk full."""
-    much_bytes = min(disk_bytes / 20, GIB / 2)
+    min_bytes = min(disk_bytes / 20, GIB / 2)
     files = [file for file in facts.known(DELETED) or () if file["disk_bytes"] == disk_bytes]
-    big_files = [file for file in files if file["size_bytes"] >= much_bytes]
+    big_files = [file for file in files if file["size_bytes"] >= min_bytes]
     return max(big_files, key=lambda file: (file["size_bytes"], file["is_log"]), default=None)
 
 
-def _release(file: DeletedFile) -> str:
-    """Return the command that frees a deleted log; another file's process may still need it."""
+def _free_deleted_file_command(file: DeletedFile) -> str:
+    """Return the command that truncates a deleted log. Another kind of file may still be needed."""
     if not file["is_log"]:
         return f"ps -fp {int(file['pid'])}  # the space is free when this process ends"
     # By the time this is typed, the descriptor may be another file's.
@@ -158,26 +168,27 @@ def _release(file: DeletedFile) -> str:
     return f"find -L {same_file} -exec truncate -s 0 {{}} +"
 
 
-def _mounted(facts: Facts) -> Iterator[Finding]:
-    """Find an Engine whose images are on a disk that is away: since Engine 29 containerd has them.
+def _check_image_disk(facts: Facts) -> Iterator[Finding]:
+    """Find that the disk with containerd's images is not mounted (the default since Engine 29).
 
-    Of the rest of a node's data the step `identity` says it.
+    The step `identity` reports the same for the rest of a node's data.
     """
     driver = running_info(facts).get("driver")
     if not driver or driver in GRAPH_DRIVERS:
         return
     restart = "systemctl restart containerd.service docker.service"
     for mount in facts[DISKS].get("not_mounted", ()):
-        place = mount["place"]
-        yield Finding(
-            cause=f"the disk with images and containers is not mounted: {mount['disk']} at {place}",
-            evidence=(f"systemctl status {place}",),
-            fix=(f"systemctl start {shlex.quote(place)} && {restart}",),
+        mount_point = mount["place"]
+        yield failure(
+            cause="the disk with images and containers is not mounted: "
+            f"{mount['disk']} at {mount_point}",
+            evidence=(f"systemctl status {mount_point}",),
+            fix=(f"systemctl start {shlex.quote(mount_point)} && {restart}",),
             explains=("ag.status", "eng.*", "swarm.containers"),
         )
 
 
-def _inodes(facts: Facts) -> Iterator[Finding]:
+def _check_inodes(facts: Facts) -> Iterator[Finding]:
     """Find disks that have space left and no inodes: the error is the same, ENOSPC."""
     for directory, space in _file_systems(facts):
         if not space["files"]:
@@ -185,17 +196,19 @@ def _inodes(facts: Facts) -> Iterator[Finding]:
         free_share = space["free_files"] / space["files"]
         if free_share >= 0.05:
             continue
-        report = unwritable if free_share < 0.01 else warning
+        is_full = free_share < 0.01
         left = f"{space['free_files']} of {space['files']} are left"
         percent = f"{100 * free_share:.1f} % free"
-        yield report(
+        yield Finding(
             cause=f"the disk of {directory} can hold no more files: {left}",
             evidence=(f"df -i {directory}: {percent}, and space is not the problem",),
             fix=(f"du -x --inodes -d3 {directory} | sort -n | tail", "docker image prune"),
+            severity="fail" if is_full else "warn",
+            explains=BROKEN_WITHOUT_DISK if is_full else (),
         )
 
 
-def _size(count: float) -> str:
+def _format_size(count: float) -> str:
     """Return a number of bytes as `5.0 GiB` or `100 MiB`."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1024:
@@ -204,29 +217,29 @@ def _size(count: float) -> str:
     return f"{count:.1f} GiB"
 
 
-def _oom(facts: Facts) -> Iterator[Finding]:
-    """Report the latest kill that still matters; without one, memory that is nearly used up.
+def _check_memory(facts: Facts) -> Iterator[Finding]:
+    """Report the latest OOM kill that still matters, or else memory that is nearly used up.
 
     Earlier kills are left out: they have the same cause.
     """
     memory = facts[MEMORY]
     now = facts["clock"]["now"]
     for kill in reversed(memory["killed"]):
-        finding = _out_of_memory(facts, kill, now)
+        finding = _oom_kill_finding(facts, kill, now)
         if finding is not None:
             yield finding
             return
     total_kib = memory["total_kib"]
     if total_kib and memory["available_kib"] < total_kib / 33:
         yield warning(
-            cause=f"memory is nearly used up: {_free_memory(memory)}",
+            cause=f"memory is nearly used up: {_describe_free_memory(memory)}",
             evidence=("/proc/meminfo: MemAvailable",),
             fix=("systemd-cgtop -m -n1",),
         )
 
 
-def _out_of_memory(facts: Facts, kill: Kill, now: float) -> Finding | None:
-    """Return what to report of a kill; None if it harms nothing now.
+def _oom_kill_finding(facts: Facts, kill: Kill, now: float) -> Finding | None:
+    """Return the finding for an OOM kill; None if it no longer matters.
 
     A unit that is still down is a failure. One that is back, or a program of no unit, is a warning
     for an hour.
@@ -236,7 +249,7 @@ def _out_of_memory(facts: Facts, kill: Kill, now: float) -> Finding | None:
     if properties is None and not kill["is_machine"]:
         return None  # a container that wanted more than its limit
     is_down = properties is not None and properties.get("ActiveState") != "active"
-    if not is_down and now - kill["at"] > RECENT_S:
+    if not is_down and now - kill["at"] > RECENT_OOM_KILL_S:
         return None
     killed_at = datetime.fromtimestamp(kill["at"], timezone.utc)
     time = killed_at.strftime("%d %b %H:%M UTC")
@@ -245,7 +258,7 @@ def _out_of_memory(facts: Facts, kill: Kill, now: float) -> Finding | None:
         program = f"{program} ({unit})"
     finding = warning(
         cause=f"the machine ran out of memory: the kernel killed {program} on {time}",
-        evidence=("journalctl -k -g 'Killed process'", _free_memory(facts[MEMORY])),
+        evidence=("journalctl -k -g 'Killed process'", _describe_free_memory(facts[MEMORY])),
         fix=("systemd-cgtop -m -n1",),
     )
     if not is_down:
@@ -254,64 +267,77 @@ def _out_of_memory(facts: Facts, kill: Kill, now: float) -> Finding | None:
         finding,
         severity="fail",
         fix=(*finding.fix, f"systemctl start {unit}"),
-        explains=("unit.*", *CLUSTER, "eng.*"),
+        explains=("unit.*", *BROKEN_WITHOUT_CLUSTER, "eng.*"),
     )
 
 
-def _free_memory(memory: Memory) -> str:
-    available = _size(1024 * memory["available_kib"])
-    total = _size(1024 * memory["total_kib"])
+def _describe_free_memory(memory: Memory) -> str:
+    available = _format_size(1024 * memory["available_kib"])
+    total = _format_size(1024 * memory["total_kib"])
     return f"{available} of {total} are available"
 
 
-def _skew(facts: Facts) -> Iterator[Finding]:
+def _check_clock_skew(facts: Facts) -> Iterator[Finding]:
     """Find a wrong clock, with which certificates are not valid and Consul and the Swarm fail.
 
-    The metadata service's clock is the best measure. Without it, what has happened already bounds
-    the time from below: a certificate is not valid before it was made, and a file was written in
-    the past. That shows only a clock that is behind. Files can be wrong, too, so they say nothing
-    against a clock that is kept in step.
+    The metadata service's clock is the best reference. Without it, past events give a lower bound:
+    a certificate was issued, and a file was written, in the past. That shows only a clock that is
+    behind. Modification times can be wrong too, so they do not count against a synchronised clock.
     """
     clock = facts["clock"]
     bounds = facts[TIME_BOUNDS]
     now = clock["now"]
     lead_s = bounds["their_lead_s"]
     early = [cert for cert in bounds["certificates"] if cert["not_before"] > now]
-    if lead_s is not None and abs(lead_s) > SKEW_S:
+    if lead_s is not None and abs(lead_s) > MAX_SKEW_S:
         direction = "behind" if lead_s > 0 else "ahead of"
-        is_much = abs(lead_s) > MUCH_SKEW_S or bool(early)
-        yield wrong_time(
-            cause=f"the clock is {_span(lead_s)} {direction} that of the cloud's metadata service",
-            evidence=(f"date -u: {_utc(now)}", f"http://169.254.169.254/: {_utc(now + lead_s)}"),
-            severity="fail" if is_much else "warn",
-            explains=(*CLUSTER, "host.clock.sync") if is_much else (),
+        is_fatal = abs(lead_s) > FATAL_SKEW_S or bool(early)
+        yield Finding(
+            cause=f"the clock is {_format_duration(lead_s)} {direction} "
+            "that of the cloud's metadata service",
+            evidence=(
+                f"date -u: {_format_utc(now)}",
+                f"http://169.254.169.254/: {_format_utc(now + lead_s)}",
+            ),
+            fix=SYNC_CLOCK,
+            severity="fail" if is_fatal else "warn",
+            explains=BROKEN_BY_WRONG_CLOCK if is_fatal else (),
         )
     elif early:
         latest = max(early, key=lambda certificate: certificate["not_before"])
-        valid_from = _utc(latest["not_before"])
+        valid_from = _format_utc(latest["not_before"])
         is_clock_wrong = not clock["is_synced"] and len(early) > 1
-        yield wrong_time(
-            cause=f"{latest['path']} is not valid before {valid_from}, and it is {_utc(now)} here",
-            evidence=(f"openssl x509 -noout -dates -in {latest['path']}", f"date -u: {_utc(now)}"),
+        yield failure(
+            cause=f"{latest['path']} is not valid before {valid_from}, "
+            f"and it is {_format_utc(now)} here",
+            evidence=(
+                f"openssl x509 -noout -dates -in {latest['path']}",
+                f"date -u: {_format_utc(now)}",
+            ),
+            fix=SYNC_CLOCK,
             confidence="proved" if is_clock_wrong else "likely",
+            explains=BROKEN_BY_WRONG_CLOCK,
         )
     elif bounds["newest"] and not clock["is_synced"]:
         written_at, path = bounds["newest"]
-        if written_at - now > SKEW_S:
-            behind = _span(written_at - now)
-            yield wrong_time(
-                cause=f"the clock is at least {behind} behind: {path} is from {_utc(written_at)}",
-                evidence=(f"stat {path}", f"date -u: {_utc(now)}"),
+        if written_at - now > MAX_SKEW_S:
+            behind = _format_duration(written_at - now)
+            yield failure(
+                cause=f"the clock is at least {behind} behind: "
+                f"{path} is from {_format_utc(written_at)}",
+                evidence=(f"stat {path}", f"date -u: {_format_utc(now)}"),
+                fix=SYNC_CLOCK,
                 confidence="likely",
+                explains=BROKEN_BY_WRONG_CLOCK,
             )
 
 
-def _utc(at: float) -> str:
+def _format_utc(at: float) -> str:
     return datetime.fromtimestamp(at, timezone.utc).strftime("%Y-%m-%d %H:%M:%S")
 
 
-def _span(seconds: float) -> str:
-    """Return a length of time, without its sign, in the largest unit of which there are two."""
+def _format_duration(seconds: float) -> str:
+    """Return a duration, without its sign, in the largest unit of which it has at least two."""
     length_s = abs(seconds)
     for unit, unit_s in TIME_UNITS:
         if length_s >= 2 * unit_s:
@@ -319,11 +345,12 @@ def _span(seconds: float) -> str:
     return f"{length_s:.0f} s"
 
 
-def _sync(facts: Facts) -> Iterator[Finding]:
-    """Find a clock that nothing corrects. It may be right today: clocks drift by seconds a day.
+def _check_clock_sync(facts: Facts) -> Iterator[Finding]:
+    """Find a clock that nothing corrects. It may be right today, but drifts by seconds a day.
 
-    A container has its host's clock and is not judged. The kernel's word alone is not enough: some
-    time services, such as chrony, need not tell it. Those are known by their unit or by port 123.
+    A container has its host's clock and is not checked. The kernel's flag alone is not enough,
+    because some time services, such as chrony, need not set it. Those are recognised by their unit
+    or by port 123.
     """
     clock = facts["clock"]
     units = facts["units"]
@@ -332,7 +359,7 @@ def _sync(facts: Facts) -> Iterator[Finding]:
     has_ntp_port = any(port["port"] == 123 for port in facts[LISTENERS])
     if has_ntp_port or _is_active(units, "chrony.service"):
         return
-    if clock["uptime_s"] < UNSYNCED_S:
+    if clock["uptime_s"] < MAX_UNSYNCED_S:
         return
     if _is_active(units, "systemd-timesyncd.service"):
         reason = "systemd-timesyncd reaches no time server"
@@ -350,16 +377,16 @@ def _sync(facts: Facts) -> Iterator[Finding]:
 def is_copied_disk(facts: Facts, instance: str) -> bool:
     """Whether the step `identity` takes this disk for a copy of another machine's.
 
-    `instance` is the provider's name of this machine. Another one than recorded proves no copy yet:
-    Proxmox and LXD give a machine a new one when they rename it. Other facts may be missing: a disk
-    that is not shown to be this machine's own is then a copy.
+    `instance` is the provider's id of this machine. One that differs from the record does not prove
+    a copy, because Proxmox and LXD assign a new one when they rename a machine. Other facts may be
+    missing; a disk then counts as a copy unless it is shown to be this machine's own.
     """
-    recorded = _record(facts["identity"])
+    recorded = _identity_record(facts["identity"])
     cards = facts.known(CARDS)
     kernel = facts.known(KERNEL)
     peers = facts.known(PEERS)
     this_machine = replace(
-        _record(facts.known(MACHINE) or {}),
+        _identity_record(facts.known(MACHINE) or {}),
         instance=instance,
         hostname=short_name(str(facts.get("host.name", ""))),
         address=cards["address"] if cards else "",
@@ -372,8 +399,8 @@ def is_copied_disk(facts: Facts, instance: str) -> bool:
     )
 
 
-def _record(values: Mapping[str, Any]) -> Record:
-    """Return the part of a record by which machines are told apart."""
+def _identity_record(values: Mapping[str, Any]) -> Record:
+    """Return an identity record with only the fields that distinguish machines."""
     return Record(
         cluster="",
         machine_id=str(values.get("machine_id", "")),
@@ -384,17 +411,18 @@ def _record(values: Mapping[str, Any]) -> Record:
     )
 
 
-def _machine_id(facts: Facts) -> Iterator[Finding]:
-    """Find a machine without an id, a copied disk, and an id that somebody made anew.
+def _check_machine_id(facts: Facts) -> Iterator[Finding]:
+    """Find a machine without a machine-id, a copied disk, and an id that somebody regenerated.
 
-    The last is a warning: the provider's name shows that it is the same machine. A copy that has
-    its original's machine-id and product is found by the check ci.instance.
+    The last is only a warning, because the provider's instance id shows that it is the same
+    machine. A copy that has its original's machine-id and product UUID is found by the check
+    ci.instance.
     """
     current = facts[MACHINE]
-    recorded = _record(facts["identity"])
+    recorded = _identity_record(facts["identity"])
     machine_id = current["machine_id"]
     if machine_id in ("", "uninitialized"):
-        yield Finding(
+        yield failure(
             cause=f"{paths.MACHINE_ID} is empty: this machine has no identity",
             evidence=(f"{paths.MACHINE_ID}: {machine_id or 'empty'}",),
             fix=("systemd-machine-id-setup", "systemctl reboot"),
@@ -422,7 +450,7 @@ def _machine_id(facts: Facts) -> Iterator[Finding]:
         former = f"its product was {recorded.product}"
         if has_new_id:
             former = f"its machine-id was {recorded.machine_id}"
-        yield Finding(
+        yield failure(
             cause=f"this disk came from another machine: {former}",
             evidence=evidence,
             fix=(restart,),
@@ -436,7 +464,7 @@ def _machine_id(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _hostname(facts: Facts) -> Iterator[Finding]:
+def _check_hostname(facts: Facts) -> Iterator[Finding]:
     """Compare the host name with the node's name in the cluster and with that of the next boot.
 
     Consul and the Swarm know the node by the name with which it joined.
@@ -446,14 +474,14 @@ def _hostname(facts: Facts) -> Iterator[Finding]:
     name = short_name(hostname)
     next_name = short_name(facts[MACHINE]["hostname"])
     if not re.fullmatch(NODE_NAME, name) or name == "localhost":
-        yield Finding(
+        yield failure(
             cause=f"the host name {hostname!r} cannot name a node in a cluster",
             evidence=(f"hostname: {hostname}",),
             fix=(f"hostnamectl set-hostname {shlex.quote(node_name) if node_name else 'NAME'}",),
             explains=("ag.*", "consul.nodename"),
         )
     elif node_name and name != node_name:
-        yield Finding(
+        yield failure(
             cause=f"the host name was changed: it is {name}, and {node_name} in the cluster",
             evidence=(f"hostname: {hostname}", f"{paths.IDENTITY}: {node_name}"),
             fix=(f"hostnamectl set-hostname {shlex.quote(node_name)}",),
@@ -468,11 +496,11 @@ def _hostname(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _modules(facts: Facts) -> Iterator[Finding]:
-    """Find kernel modules that containers and overlay networks need and cannot have.
+def _check_kernel_modules(facts: Facts) -> Iterator[Finding]:
+    """Find kernel modules that containers and overlay networks need, and that cannot be loaded.
 
-    A module that is not loaded yet is well: the Engine loads it. A container has its host's
-    modules, and a kernel may have all built in; neither is judged.
+    A module that is not loaded yet is fine, because the Engine loads it. Containers, which have
+    their host's modules, and kernels that have everything built in are not checked.
     """
     kernel = facts[KERNEL]
     if kernel["is_container"] or not kernel["is_modular"]:
@@ -497,14 +525,14 @@ def _modules(facts: Facts) -> Iterator[Finding]:
         path, line = kernel["refused"][refused[0]]
         begins = line.partition("/")[0]  # a slash would end sed's pattern
         comment_out = shlex.quote(rf"s/^\s*{begins}/# &/")
-        yield Finding(
+        yield failure(
             cause=f"the kernel module {refused[0]} may not be loaded: {path} has `{line}`",
             evidence=(f"/proc/modules: no {refused[0]}",),
             fix=(f"sed -i {comment_out} {shlex.quote(path)}", f"modprobe {refused[0]}"),
             explains=explains,
         )
     elif missing:
-        yield Finding(
+        yield failure(
             cause=f"kernel {release} has no module {missing[0]}, which containers need",
             evidence=(f"/lib/modules/{release}/modules.dep: no {', '.join(missing)}",),
             fix=(f"apt-get install linux-modules-extra-{release}", f"modprobe {missing[0]}"),
@@ -515,17 +543,17 @@ def _modules(facts: Facts) -> Iterator[Finding]:
 _ACCOUNTING_OFF = ("memory-accounting-off", "swap-accounting-off")
 
 
-def _cgroup(facts: Facts) -> Iterator[Finding]:
-    """Find limits of containers that do nothing because the kernel does not count.
+def _check_cgroups(facts: Facts) -> Iterator[Finding]:
+    """Find missing cgroups, and memory limits that have no effect because accounting is off.
 
-    The step `kernel` turns that on where it can, and says why where it cannot. Without swap
-    accounting a limit of memory still works, and nothing in a container can change its host's
-    kernel: these are for information only.
+    The step `kernel` turns accounting on where it can, and says why where it cannot. Two cases are
+    only notes: a memory limit works without swap accounting, and a container cannot change its
+    host's kernel.
     """
     kernel = facts[KERNEL]
     step = find_step(facts, "kernel")
     if not kernel["cgroups"]:
-        yield Finding(
+        yield failure(
             cause="no cgroups are mounted: no container can run",
             evidence=("/proc/mounts: neither cgroup nor cgroup2",),
             fix=("mount -t cgroup2 none /sys/fs/cgroup",),
@@ -533,24 +561,26 @@ def _cgroup(facts: Facts) -> Iterator[Finding]:
         )
     elif step.get("state") == "done" and step.get("code") in _ACCOUNTING_OFF:
         is_harmless = step["code"] == "swap-accounting-off" or kernel["is_container"]
-        report = note if is_harmless else warning
-        yield report(cause=step["sentence"][:MAX_CAUSE], evidence=("nodeagent plan: kernel",))
+        yield Finding(
+            cause=step["sentence"][:MAX_CAUSE_LENGTH],
+            evidence=("nodeagent plan: kernel",),
+            severity="info" if is_harmless else "warn",
+        )
     else:
         yield from step_findings(facts, "kernel")
 
 
-# The kernel's tables: the facts of how much is used and of the limit, what is in it, and the
-# setting that makes it larger.
+# For each kernel table: the facts with its usage and its limit, what it holds, and its sysctl.
 KERNEL_TABLES = (
     ("conntrack_count", "conntrack_max", "connections", "net.netfilter.nf_conntrack_max"),
     ("files", "files_max", "open files", "fs.file-max"),
     ("tasks", "threads_max", "threads", "kernel.threads-max"),
 )
-# Whoever needs a new connection, file or thread may fail.
-crowded = partial(Finding, explains=("host.net.peers", "host.dns", "unit.*", "eng.*", *CLUSTER))
+# Anything that needs a new connection, file or thread may fail.
+BROKEN_BY_FULL_TABLE = ("host.net.peers", "host.dns", "unit.*", "eng.*", *BROKEN_WITHOUT_CLUSTER)
 
 
-def _sysctl(facts: Facts) -> Iterator[Finding]:
+def _check_sysctls(facts: Facts) -> Iterator[Finding]:
     """Find tables of the kernel that are full, and forwarding that somebody turned off.
 
     A table is a warning from 90 % and a failure from 98 %: then connections, files or threads are
@@ -562,17 +592,19 @@ def _sysctl(facts: Facts) -> Iterator[Finding]:
         limit = settings.get(limit_name, 0)
         if not limit or used <= 0.9 * limit:
             continue
-        report = crowded if used >= 0.98 * limit else warning
-        yield report(
+        is_full = used >= 0.98 * limit
+        yield Finding(
             cause=f"the kernel's table of {content} is full: {used} of {limit}",
             evidence=(f"sysctl {setting}: {limit}", f"in use: {used}"),
             fix=(f"sysctl -w {setting}={2 * limit}",),
+            severity="fail" if is_full else "warn",
+            explains=BROKEN_BY_FULL_TABLE if is_full else (),
         )
     # The Engine turns these on when it starts. While it is down nothing needs them.
     if not _is_active(facts["units"], paths.ENGINE_UNIT):
         return
     if settings.get("ip_forward") == 0:
-        yield Finding(
+        yield failure(
             cause="net.ipv4.ip_forward is 0: no container reaches anything beyond this machine",
             evidence=("/proc/sys/net/ipv4/ip_forward: 0",),
             fix=("sysctl -w net.ipv4.ip_forward=1", "grep -rs ip_forward /etc/sysctl.*"),
@@ -587,16 +619,20 @@ def _sysctl(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
-    Check("host.disk.readonly", "host", "disks can be written to", _readonly),
-    Check("host.disk.mounted", "host", "the disk with images is mounted", _mounted),
-    Check("host.disk.space", "host", "disks have space left", _space),
-    Check("host.disk.inodes", "host", "disks can hold more files", _inodes),
-    Check("host.mem.oom", "host", "no process was killed for lack of memory", _oom),
-    settling("host.clock.skew", "host", "the clock is right", _skew),
-    settling("host.clock.sync", "host", "the clock is synchronised", _sync),
-    Check("host.identity.machineid", "host", "the disk is this machine's own", _machine_id),
-    Check("host.identity.hostname", "host", "the host name is the node's", _hostname),
-    Check("host.kernel.modules", "host", "the kernel's modules can be loaded", _modules),
-    Check("host.cgroup", "host", "the kernel accounts for memory", _cgroup),
-    settling("host.sysctl", "host", "the kernel forwards, and its tables have room", _sysctl),
+    Check("host.disk.readonly", "host", "disks can be written to", _check_read_only),
+    Check("host.disk.mounted", "host", "the disk with images is mounted", _check_image_disk),
+    Check("host.disk.space", "host", "disks have space left", _check_space),
+    Check("host.disk.inodes", "host", "disks can hold more files", _check_inodes),
+    Check("host.mem.oom", "host", "no process was killed for lack of memory", _check_memory),
+    post_startup_check("host.clock.skew", "host", "the clock is right", _check_clock_skew),
+    post_startup_check("host.clock.sync", "host", "the clock is synchronised", _check_clock_sync),
+    Check("host.identity.machineid", "host", "the disk is this machine's own", _check_machine_id),
+    Check("host.identity.hostname", "host", "the host name is the node's", _check_hostname),
+    Check(
+        "host.kernel.modules", "host", "the kernel's modules can be loaded", _check_kernel_modules
+    ),
+    Check("host.cgroup", "host", "the kernel accounts for memory", _check_cgroups),
+    post_startup_check(
+        "host.sysctl", "host", "the kernel forwards, and its tables are not full", _check_sysctls
+    ),
 )

@@ -1,6 +1,6 @@
-"""Whether names resolve on this machine, and those of Consul's domain reach Consul.
+"""Checks that names resolve on this machine, and that queries for Consul's domain reach Consul.
 
-What is judged is the fact `net.dns`. docs/services.md says who is asked for which name.
+It uses the fact `net.dns`. docs/services.md says which server is asked for which name.
 """
 
 from __future__ import annotations
@@ -10,31 +10,31 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.diagnose.facts.network import PEERS, RESOLVER, Resolver
-from nodeagent.diagnose.findings import Facts, Finding, Severity, settling
+from nodeagent.diagnose.findings import Facts, Finding, Severity, failure, post_startup_check
 from nodeagent.diagnose.step_findings import step_findings
 from nodeagent.steps.node.dns import RESOLV_CONF
 
-# The changes by which the step `dns` has names reach Consul again.
-WAY_TO_CONSUL = (paths.UNITS / paths.DNS_UNIT, Path(RESOLV_CONF))
+# The files by which the step `dns` routes queries to Consul.
+CONSUL_DNS_FILES = (paths.UNITS / paths.DNS_UNIT, Path(RESOLV_CONF))
 
 
-def _dns(facts: Facts) -> Iterator[Finding]:
-    """The first fault on the way of a name: no server, a dead one, or no way to Consul."""
+def _check_dns(facts: Facts) -> Iterator[Finding]:
+    """Report the first fault on a query's path: no server, a dead one, or no route to Consul."""
     dns = facts[RESOLVER]
     dead_servers = {}
     for server, answer in dns["answers"].items():
         if answer != "answers":
             dead_servers[server] = answer
     if not dns["has_file"] or not dns["servers"]:
-        yield _no_server(dns)
+        yield _no_server_finding(dns)
     elif dead_servers:
-        yield _dead_servers(facts, dead_servers)
+        yield _dead_servers_finding(facts, dead_servers)
     else:
-        yield from step_findings(facts, "dns", WAY_TO_CONSUL, ("eng.dns", "consul.dns"))
+        yield from step_findings(facts, "dns", CONSUL_DNS_FILES, ("eng.dns", "consul.dns"))
 
 
-def _no_server(dns: Resolver) -> Finding:
-    """resolv.conf names nobody: no program of the machine resolves any name."""
+def _no_server_finding(dns: Resolver) -> Finding:
+    """Return the failure for a resolv.conf without a server, with which no name resolves."""
     if dns["has_file"]:
         problem = "names no server"
     elif dns["is_dangling"]:
@@ -44,7 +44,7 @@ def _no_server(dns: Resolver) -> Finding:
     fix = "echo nameserver 1.1.1.1 >> /etc/resolv.conf"
     if dns["is_resolved"] or dns["is_dangling"]:
         fix = "ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf"
-    return Finding(
+    return failure(
         cause=f"/etc/resolv.conf {problem}: no name can be resolved here",
         evidence=("ls -l /etc/resolv.conf",),
         fix=(fix,),
@@ -52,8 +52,8 @@ def _no_server(dns: Resolver) -> Finding:
     )
 
 
-def _dead_servers(facts: Facts, answers: Mapping[str, str]) -> Finding:
-    """Some servers do not answer; `answers` has what came instead, such as `timeout`, by server.
+def _dead_servers_finding(facts: Facts, answers: Mapping[str, str]) -> Finding:
+    """Return the finding for dead name servers; `answers` has each one's error, such as `timeout`.
 
     That is a failure only where all are dead and the node needs names to find its cluster.
     """
@@ -81,4 +81,4 @@ def _dead_servers(facts: Facts, answers: Mapping[str, str]) -> Finding:
     )
 
 
-CHECKS = (settling("host.dns", "host", "names resolve, Consul's too", _dns),)
+CHECKS = (post_startup_check("host.dns", "host", "names resolve, Consul's too", _check_dns),)

@@ -1,11 +1,11 @@
-"""Words by which the daemons' last lines tell why they ended: a pattern, and what it means.
+"""Recognises in a daemon's last log lines why it exited.
 
-Each row is a regular expression for a line of the daemon's journal, and a cause that completes
-"containerd does not run: …". `{0}` and `{1}` in it are the groups that were found. The first row
-that fits any of the lines wins, so exact rows stand above those that fit much.
+Each entry is a regular expression for a line of the daemon's journal, and a cause that completes
+"containerd does not run: …". `{0}` and `{1}` in the cause are the matched groups. The first entry
+that matches any of the lines wins, so specific entries come before general ones.
 
-Where no row fits, checks/units.py reports how the unit ended, and the daemon's last line as it is.
-So a row is only for words that do not explain themselves, or that are seldom the last ones.
+If none matches, checks/units.py reports how the unit ended, and the daemon's last line as it is. So
+an entry is needed only for a message that does not explain itself, or that is seldom the last line.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from collections.abc import Iterable
 from nodeagent import paths
 from nodeagent.machine import dockerd_flags
 
-MAX_CAUSE = 110  # characters
+MAX_CAUSE_LENGTH = 110  # characters
 
-Signature = tuple[str, str]
+LogPattern = tuple[str, str]  # a regular expression, and the cause that it means
 
 CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 
-# systemd's own words for a program that it could not start at all.
-SYSTEMD: tuple[Signature, ...] = (
+# What systemd logs for a program that it could not start at all.
+SYSTEMD_PATTERNS: tuple[LogPattern, ...] = (
     (r"Unable to locate executable '([^']+)'", "its program {0} is not there"),
     (r"Failed at step EXEC spawning ([^:]+): (.*)", "its program {0} cannot be executed: {1}"),
     (r"Failed at step (?:USER|GROUP) spawning", "its unit names a user or group that is not there"),
     (r"Failed at step (\w+) spawning [^:]+: (.*)", "systemd fails at step {0} of its unit: {1}"),
 )
-# The system's own words, which Go's programs pass on.
-EVERY: tuple[Signature, ...] = (
-    *SYSTEMD,
+# For every daemon: the error strings of system calls, as Go programs log them.
+COMMON_PATTERNS: tuple[LogPattern, ...] = (
+    *SYSTEMD_PATTERNS,
     (r"no space left on device", "its disk is full"),
     (r"(?i)read-only file system", "its disk cannot be written to"),
     (r"(?i)too many open files", "it has run out of open files"),
@@ -39,8 +39,8 @@ EVERY: tuple[Signature, ...] = (
     (r"listener for main endpoint: is a directory", f"{CONTAINERD_SOCKET} is a directory"),
     (r"(/\S+\.sock): is a directory", "{0} is a directory"),
 )
-# dockerd's; the System Engine is one, too.
-ENGINE: tuple[Signature, ...] = (
+# For dockerd, which includes the System Engine.
+ENGINE_PATTERNS: tuple[LogPattern, ...] = (
     (r"unable to configure the Docker daemon with file (\S+): (.*)", "{0}: {1}"),
     (r"(--[\w-]+[^\"]*incompatible with swarm mode)", "{0}"),
     (r"discovery service not supported", "its build has no Consul backend"),
@@ -62,22 +62,22 @@ ENGINE: tuple[Signature, ...] = (
     ),
     (r"failed to start daemon: (.*?)\"?$", "{0}"),
 )
-# What a program says last of all, whatever it is.
-LAST_WORDS: tuple[Signature, ...] = (
+# Crashes and fatal errors of any kind.
+FATAL_PATTERNS: tuple[LogPattern, ...] = (
     *((pattern, "it crashed: {0}") for pattern in dockerd_flags.CRASHES),
     (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
     (r"^containerd: (.*)", "{0}"),
 )
 
-# What removes the cause, by the line that names it. `{engine}` is the Engine's data-root.
+# The commands that remove a cause, by the line that shows it. `{engine}` is the Engine's data-root.
 REMEDIES: tuple[tuple[str, tuple[str, ...]], ...] = (
     (
         r"pid file found, ensure docker is not running or delete (\S+)",
-        # dockerd only asks whether there is a process of that number, which may be another program.
+        # dockerd only tests whether a process has that pid, but it may be another program.
         ("grep -qs dockerd /proc/$(cat {0})/cmdline || rm {0}",),
     ),
     (r"(?i)no space left on device", ("df -h",)),
-    # The other managers know more than it has on its disk. Without that, it joins them again.
+    # The other managers have newer Raft entries than its disk. Without its data, it rejoins them.
     (r"tocommit\(\d+\) is out of range", ("mv -nT {engine}/swarm {engine}/swarm.{now}",)),
     # A container that mounts a socket has Docker make a directory if there is none.
     (r"listener for main endpoint: is a directory", (f"rmdir {CONTAINERD_SOCKET}",)),
@@ -85,41 +85,51 @@ REMEDIES: tuple[tuple[str, tuple[str, ...]], ...] = (
 )
 
 
-def cause(unit: str, lines: Iterable[str]) -> tuple[str, str]:
-    """Return what a unit's last lines mean, and the line that says it; "", "" if none is known.
+def find_cause(unit: str, lines: Iterable[str]) -> tuple[str, str]:
+    """Return the cause that a unit's last lines show, and the line; ("", "") if none is known.
 
-    `lines` are the oldest first. Of several lines that fit one row the newest counts.
+    `lines` are ordered oldest first. Of several lines that match one pattern, the newest counts.
     """
     newest_first = list(lines)[::-1]
-    of_engine = ENGINE if unit in (paths.ENGINE_UNIT, paths.SYSTEM_ENGINE_UNIT) else ()
-    for pattern, meaning in (*EVERY, *of_engine, *LAST_WORDS):
+    engine_patterns = (
+        ENGINE_PATTERNS if unit in (paths.ENGINE_UNIT, paths.SYSTEM_ENGINE_UNIT) else ()
+    )
+    for pattern, meaning in (*COMMON_PATTERNS, *engine_patterns, *FATAL_PATTERNS):
         for line in newest_first:
             match = re.search(pattern, line)
             if match:
                 groups = [(group or "").strip(' "\\') for group in match.groups()]
-                return meaning.format(*groups)[:MAX_CAUSE], line.strip()
+                return meaning.format(*groups)[:MAX_CAUSE_LENGTH], line.strip()
     return "", ""
 
 
-def own_lines(unit: str, lines: Iterable[str]) -> list[str]:
+def program_lines(unit: str, lines: Iterable[str]) -> list[str]:
     """Return what a unit's program has written, without systemd's lines about the unit."""
-    of_systemd = (f"{unit}: ", "Starting ", "Started ", "Stopping ", "Stopped ", "Failed to start ")
-    return [line for line in lines if line.strip() and not line.startswith(of_systemd)]
+    systemd_prefixes = (
+        f"{unit}: ",
+        "Starting ",
+        "Started ",
+        "Stopping ",
+        "Stopped ",
+        "Failed to start ",
+    )
+    return [line for line in lines if line.strip() and not line.startswith(systemd_prefixes)]
 
 
-def is_of_systemd(line: str) -> bool:
-    """Whether systemd says here that it could not start a unit's program by what its files say."""
-    return any(re.search(pattern, line) for pattern, _ in SYSTEMD)
+def is_spawn_failure(line: str) -> bool:
+    """Whether systemd says in this line that it could not start a unit's program."""
+    return any(re.search(pattern, line) for pattern, _ in SYSTEMD_PATTERNS)
 
 
-def remedy(line: str, engine: str, now: float = 0.0) -> tuple[str, ...]:
-    """Return the commands that remove what a daemon's last line complains of; () for none.
+def remedy_commands(line: str, data_root: str, now: float = 0.0) -> tuple[str, ...]:
+    """Return the commands that remove the cause which a log line shows; () if none are known.
 
-    `now` is in s since 1970, and names what they set aside, as advice.set_aside does.
+    `now` is a Unix time. It is the suffix of what they move away, as in
+    `safe_advice.move_away_command`.
     """
     for pattern, commands in REMEDIES:
         match = re.search(pattern, line)
         if match:
-            values = {"engine": engine, "now": int(now)}
+            values = {"engine": data_root, "now": int(now)}
             return tuple(command.format(*match.groups(), **values) for command in commands)
     return ()

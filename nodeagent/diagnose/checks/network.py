@@ -1,8 +1,8 @@
-"""Whether this machine reaches its cluster, and its cluster reaches it.
+"""Checks that this machine reaches its cluster, and that its cluster reaches it.
 
-These checks judge this machine: its cluster address, its routes, who has its ports, and its
-firewall. other_machines.py judges what the others answer, and names.py who is asked for names. The
-facts are those of facts/network.py. CHECKS has the checks of all three in the order of blame.
+The checks here are about this machine: its cluster address, routes, ports and firewall.
+node_reachability.py checks what the other machines answer, and host_dns.py the name servers. The
+facts come from facts/network.py. CHECKS has the checks of all three, causes before consequences.
 """
 
 from __future__ import annotations
@@ -15,9 +15,15 @@ from typing import NamedTuple
 
 from nodeagent import paths
 from nodeagent.diagnose.checks import host_dns, node_reachability
-from nodeagent.diagnose.checks.engine_common import Commands, config
-from nodeagent.diagnose.checks.firewall_trace import Packet, Tables, dropped, parsed, program_for
-from nodeagent.diagnose.checks.host import CLUSTER
+from nodeagent.diagnose.checks.engine_common import Commands, daemon_json_options
+from nodeagent.diagnose.checks.firewall_trace import (
+    Packet,
+    Tables,
+    dropped,
+    iptables_program_for,
+    parsed,
+)
+from nodeagent.diagnose.checks.host import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.facts.engine_config import OPTIONS_FILE, options_in
 from nodeagent.diagnose.facts.network import (
     BRIDGE_NAMES,
@@ -33,18 +39,18 @@ from nodeagent.diagnose.facts.network import (
     Route,
     addresses_of,
 )
-from nodeagent.diagnose.findings import Check, Facts, Finding, settling, warning
+from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.spec.engine_options import DRIVER_MTU
 from nodeagent.steps.node import dns
 
-VXLAN_BYTES = 50  # what VXLAN adds to each packet of an overlay network
-DEFAULT_MTU_BELOW = 1500  # that the Engine assumes without DRIVER_MTU
-DOCKERS = (*BRIDGE_NAMES, "veth", "nodeagent")  # interfaces that Docker and nodeagent make
+VXLAN_OVERHEAD_BYTES = 50  # what VXLAN adds to each packet of an overlay network
+DEFAULT_UNDERLAY_MTU = 1500  # that the Engine assumes without DRIVER_MTU
+INTERNAL_INTERFACES = (*BRIDGE_NAMES, "veth", "nodeagent")  # made by Docker and nodeagent
 
-Programs = tuple[str, ...]  # each by the beginning of its name
+Programs = tuple[str, ...]  # prefixes of process names
 # Which programs of ours need a port. The kernel cuts names off after 15 characters
 # (proc_pid_comm(5)).
-OWNERS: dict[int, Programs] = {
+PROGRAMS_BY_PORT: dict[int, Programs] = {
     53: ("consul", "systemd-resolve"),
     2376: ("dockerd", "systemd"),  # in a classic Swarm
     2377: ("dockerd",),  # on servers of a native one
@@ -54,31 +60,32 @@ OWNERS: dict[int, Programs] = {
     paths.CONSUL_HTTP_PORT: ("consul",),
     paths.CONSUL_DNS_PORT: ("consul",),
 }
-SERVERS_ONLY = (paths.CONSUL_RPC_PORT, 2377)
-CONSULS = tuple(port for port, programs in OWNERS.items() if programs == ("consul",))
+SERVER_PORTS = (paths.CONSUL_RPC_PORT, 2377)
+CONSUL_PORTS = tuple(port for port, programs in PROGRAMS_BY_PORT.items() if programs == ("consul",))
 
 Port = tuple[str, int]  # tcp | udp, and the number
-# By which all nodes reach one another.
-PORTS_OF_ALL: tuple[Port, ...] = (
+# The ports that every node listens on for the others.
+COMMON_INBOUND_PORTS: tuple[Port, ...] = (
     ("tcp", paths.CONSUL_GOSSIP_PORT),  # Consul's
     ("udp", paths.CONSUL_GOSSIP_PORT),
     ("tcp", 7946),  # the Engines'
     ("udp", 7946),
 )
-# By which every node reaches the others, servers above all.
-PORTS_OUT: tuple[Port, ...] = (
+# The ports that every node connects to, above all on servers.
+OUTBOUND_PORTS: tuple[Port, ...] = (
     ("tcp", paths.CONSUL_GOSSIP_PORT),
     ("udp", paths.CONSUL_GOSSIP_PORT),
     ("tcp", paths.CONSUL_RPC_PORT),
     ("tcp", 2377),
 )
-ANY_ADDRESS = ("0.0.0.0", "::")  # who listens there takes what comes for any of the machine's
+ANY_ADDRESS = ("0.0.0.0", "::")  # a listener on these accepts traffic for all addresses
 
-Dropped = dict[str, tuple[Packet, str]]  # by `tcp 8301`: a packet that is dropped, and the rule
+# By a port such as `tcp 8301`: a packet that is dropped, and the rule that drops it.
+DroppedPackets = dict[str, tuple[Packet, str]]
 
 
 def _own_address(facts: Facts) -> str:
-    """Return the cluster address: the one that the spec means now, else the recorded one."""
+    """Return the cluster address: the one that the spec selects now, else the recorded one."""
     return facts[CARDS]["address"] or _recorded_address(facts)
 
 
@@ -87,12 +94,12 @@ def _recorded_address(facts: Facts) -> str:
     return str(facts["identity"].get("address", ""))
 
 
-def _cluster_card(facts: Facts) -> tuple[str, Card | None]:
-    """Return the name of the cluster address's interface, and that; "" and None for none."""
+def _cluster_interface(facts: Facts) -> tuple[str, Card | None]:
+    """Return the name and facts of the interface with the cluster address, or ("", None)."""
     own_address = _own_address(facts)
-    for name, card in facts[CARDS]["cards"].items():
-        if own_address in map(_without_prefix, card["addresses"]):
-            return name, card
+    for name, interface in facts[CARDS]["cards"].items():
+        if own_address in map(_without_prefix, interface["addresses"]):
+            return name, interface
     return "", None
 
 
@@ -101,55 +108,62 @@ def _without_prefix(address: str) -> str:
     return address.partition("/")[0]
 
 
-def _address(facts: Facts) -> Iterator[Finding]:
-    """The cluster address may be gone, not clear from the spec, on a dead interface, or new."""
-    problem = facts[CARDS]["problem"]  # why the spec's `address` means no address here
+def _check_address(facts: Facts) -> Iterator[Finding]:
+    """Find a cluster address that is gone, ambiguous in the spec, on a dead interface, or new."""
+    problem = facts[CARDS]["problem"]  # why the spec's `address` selects no address here
     recorded = _recorded_address(facts)
-    own_name, own_card = _cluster_card(facts)
-    explains = (*CLUSTER, "unit.consul", "ag.*", "host.net.*", "host.dns")
+    own_name, own_interface = _cluster_interface(facts)
+    explains = (*BROKEN_WITHOUT_CLUSTER, "unit.consul", "ag.*", "host.net.*", "host.dns")
 
     if not own_name:
-        lost = _lost_address(facts, explains)
+        lost = _lost_address_finding(facts, explains)
         if lost is not None:
             yield lost
             return
-    if problem:  # the network is as it was: to restart it would take addresses away
-        yield Finding(
+    if problem:  # the network is unchanged, and restarting it could remove addresses
+        yield failure(
             cause=problem[:150],
             evidence=(f"{paths.IDENTITY}: {recorded or 'no address'}",),
             fix=(f"sudoedit {paths.SPEC}  # address: the one by which the others reach this node",),
             explains=explains,
         )
-    elif own_card and (not own_card["is_up"] or own_card["state"] == "down"):
-        yield Finding(
+    elif own_interface and (not own_interface["is_up"] or own_interface["state"] == "down"):
+        yield failure(
             cause=f"{own_name}, the interface of {_own_address(facts)}, is down",
-            evidence=(f"/sys/class/net/{own_name}/operstate: {own_card['state']}",),
-            fix=_bring_up([own_name]),
+            evidence=(f"/sys/class/net/{own_name}/operstate: {own_interface['state']}",),
+            fix=_bring_up_commands([own_name]),
             explains=explains,
         )
     elif recorded and recorded != _own_address(facts):
         address = _own_address(facts)
-        yield Finding(
+        yield failure(
             cause=f"the cluster address is {address} now, and this node joined as {recorded}",
             evidence=(f"ip address: {address} on {own_name}", f"{paths.IDENTITY}: {recorded}"),
             fix=("systemctl restart nodeagent",),
-            explains=CLUSTER,
+            explains=BROKEN_WITHOUT_CLUSTER,
         )
 
 
-def _lost_address(facts: Facts, explains: tuple[str, ...]) -> Finding | None:
-    """No interface has the cluster address: it has gone, or the network is not up yet."""
+def _lost_address_finding(facts: Facts, explains: tuple[str, ...]) -> Finding | None:
+    """Return the failure for a cluster address that is gone, or whose network is not up yet.
+
+    Return None if the node has no recorded address and no faulty interface explains the problem.
+    """
     problem = facts[CARDS]["problem"]
     recorded = _recorded_address(facts)
-    cards = {name: card for name, card in facts[CARDS]["cards"].items() if _leads_outside(name)}
-    down = [name for name in cards if cards[name]["state"] == "down"]
-    without_address = [name for name in cards if not cards[name]["addresses"]]
-    faulty_cards = down or without_address
+    interfaces = {
+        name: interface
+        for name, interface in facts[CARDS]["cards"].items()
+        if _is_external_interface(name)
+    }
+    down = [name for name in interfaces if interfaces[name]["state"] == "down"]
+    without_address = [name for name in interfaces if not interfaces[name]["addresses"]]
+    faulty = down or without_address
 
     if recorded:
         reason = f"{down[0]} is down" if down else "no interface has it"
         cause = f"this node has lost its cluster address {recorded}: {reason}"
-    elif problem and faulty_cards:
+    elif problem and faulty:
         cause = problem[:130]
     else:
         return None
@@ -157,36 +171,36 @@ def _lost_address(facts: Facts, explains: tuple[str, ...]) -> Finding | None:
     evidence += [f"ip address: {name} is down" for name in down]
     evidence += [f"ip address: {name} has no IPv4 address" for name in without_address]
     evidence.append(f"{paths.IDENTITY}: {recorded or 'no address'}")
-    return Finding(
-        cause=cause, evidence=tuple(evidence), fix=_bring_up(faulty_cards), explains=explains
+    return failure(
+        cause=cause, evidence=tuple(evidence), fix=_bring_up_commands(faulty), explains=explains
     )
 
 
-def _bring_up(cards: Sequence[str]) -> Commands:
+def _bring_up_commands(interfaces: Sequence[str]) -> Commands:
     """Return the commands that set these interfaces up and give them their addresses again.
 
-    No others are touched: a restart of the network would take away what was added by hand, and
-    perhaps the way by which the operator is logged in.
+    No others are touched: a restart of the network would remove what was added by hand, and perhaps
+    the route by which the operator is logged in.
     """
     commands = []
-    for name in cards:
+    for name in interfaces:
         commands.append(f"ip link set {name} up")
         commands.append(f"networkctl reconfigure {name}  # or ifup --force {name}")
-    if not cards:
+    if not interfaces:
         commands.append("ip address  # which interface had it? then: networkctl reconfigure NAME")
     return tuple(commands)
 
 
-def _leads_outside(card: str) -> bool:
+def _is_external_interface(name: str) -> bool:
     """Whether an interface, by its name, may lead to other machines."""
-    return card != "lo" and not card.startswith(DOCKERS)
+    return name != "lo" and not name.startswith(INTERNAL_INTERFACES)
 
 
-def narrow_card(facts: Facts) -> Iterator[Finding]:
-    """The interface may carry smaller packets than overlay networks send: big answers hang."""
-    name, card = _cluster_card(facts)
-    mtu = card["mtu"] if card else 0
-    sent_bytes = _mtu_below_overlays(facts)
+def check_mtu(facts: Facts) -> Iterator[Finding]:
+    """Find an MTU that is too small for overlay networks, so that big responses hang."""
+    name, interface = _cluster_interface(facts)
+    mtu = interface["mtu"] if interface else 0
+    sent_bytes = _assumed_underlay_mtu(facts)
     if mtu and name != "lo" and mtu < sent_bytes:
         yield warning(
             cause=f"{name} carries packets of {mtu} bytes, and overlay networks send {sent_bytes}",
@@ -194,27 +208,27 @@ def narrow_card(facts: Facts) -> Iterator[Finding]:
                 f"/sys/class/net/{name}/mtu: {mtu}",
                 f"{DRIVER_MTU}: {sent_bytes}, by default or in {paths.DAEMON_JSON}",
             ),
-            fix=(create_overlay(mtu),),
+            fix=(create_overlay_command(mtu),),
             explains=("swarm.overlay",),
         )
 
 
-def _mtu_below_overlays(facts: Facts) -> int:
-    """Return the MTU that overlay networks of this Engine take the network below them to have."""
-    engine_config = config(facts)
+def _assumed_underlay_mtu(facts: Facts) -> int:
+    """Return the MTU that this Engine assumes for the network underneath its overlay networks."""
+    engine_config = daemon_json_options(facts)
     try:
         driver_options = engine_config["default-network-opts"]["overlay"]
         return int(driver_options[DRIVER_MTU])
     except (KeyError, TypeError, ValueError):  # absent, or no number
-        return DEFAULT_MTU_BELOW
+        return DEFAULT_UNDERLAY_MTU
 
 
-def create_overlay(mtu_below: int) -> str:
-    """Return the command for an overlay network that suits a network with this MTU below it."""
-    return f"docker network create -d overlay -o {DRIVER_MTU}={mtu_below} NAME"
+def create_overlay_command(underlay_mtu: int) -> str:
+    """Return the command that creates an overlay network for an underlay with this MTU."""
+    return f"docker network create -d overlay -o {DRIVER_MTU}={underlay_mtu} NAME"
 
 
-def _network(text: str) -> IPv4Network:
+def _parse_network(text: str) -> IPv4Network:
     """Return the network of `10.10.0.0/16`, and of an address in it, `10.10.0.11/16`."""
     return IPv4Network(text, strict=False)
 
@@ -223,56 +237,56 @@ def _route_to(facts: Facts, address: str) -> Route | None:
     """Return the route that a packet takes by the main table; None if there is none."""
     target = IPv4Address(address)
     routes = facts[ROUTES]["routes"]
-    matching_routes = [route for route in routes if target in _network(route["network"])]
-    return min(matching_routes, key=_rank, default=None)
+    matching_routes = [route for route in routes if target in _parse_network(route["network"])]
+    return min(matching_routes, key=_route_priority, default=None)
 
 
-def _rank(route: Route) -> tuple[int, int]:
-    """The kernel takes the narrowest network first, and of several routes the lowest metric."""
-    network = _network(route["network"])
+def _route_priority(route: Route) -> tuple[int, int]:
+    """Sort routes as the kernel chooses them: the longest prefix, then the lowest metric."""
+    network = _parse_network(route["network"])
     return -network.prefixlen, route["metric"]
 
 
 def _known_peers(facts: Facts) -> list[str]:
-    """Return the others' addresses; one that Consul calls failed may only be out of reach."""
+    """Return the other machines' addresses. One that failed in Consul may only be cut off."""
     peers = facts[PEERS]
     return [*peers["asked"], *peers.get("failed", ())]
 
 
-def _route(facts: Facts) -> Iterator[Finding]:
-    """Where the packets to the others go, and what Docker's networks hide."""
-    own_name, _ = _cluster_card(facts)
+def _check_routes(facts: Facts) -> Iterator[Finding]:
+    """Find machines of the cluster without a usable route, and Docker networks that hide routes."""
+    own_name, _ = _cluster_interface(facts)
     asked = facts[PEERS]["asked"]
     for peer in _known_peers(facts):
         if "connected" in asked.get(peer, {}).values():
             continue
         route = _route_to(facts, peer)
         if route is None:
-            yield _no_way(facts, peer, "this machine has no route", "ip route: none")
+            yield _no_route_finding(facts, peer, "this machine has no route", "ip route: none")
             return
-        card = route["card"]
+        interface = route["card"]
         network = route["network"]
-        evidence = f"/proc/net/route: {network} by {card}"
+        evidence = f"/proc/net/route: {network} by {interface}"
         if route["is_refused"]:
-            yield _no_way(facts, peer, "a route forbids the way", evidence)
+            yield _no_route_finding(facts, peer, "a route rejects traffic", evidence)
             return
-        if card.startswith(BRIDGE_NAMES) and card != own_name:
-            yield Finding(
-                cause=f"the way to {peer} leads into Docker's network {card}, {network}",
+        if interface.startswith(BRIDGE_NAMES) and interface != own_name:
+            yield failure(
+                cause=f"the route to {peer} leads into Docker's network {interface}, {network}",
                 evidence=(evidence,),
                 fix=(f"ip route get {peer}", "docker network ls"),
-                explains=("host.net.peers", *CLUSTER),
+                explains=("host.net.peers", *BROKEN_WITHOUT_CLUSTER),
             )
             return
-    yield from _overlaps(facts)
+    yield from _check_overlaps(facts)
 
 
-def _no_way(facts: Facts, peer: str, problem: str, evidence: str) -> Finding:
-    """No packet gets to a machine of the cluster; without a server, the whole cluster is lost."""
+def _no_route_finding(facts: Facts, peer: str, problem: str, evidence: str) -> Finding:
+    """Return the failure for an unroutable machine. A server takes the whole cluster with it."""
     explains: tuple[str, ...] = ("host.net.peers",)
     if peer in facts[PEERS]["servers"]:
-        explains += CLUSTER
-    return Finding(
+        explains += BROKEN_WITHOUT_CLUSTER
+    return failure(
         cause=f"{problem} to {peer}, a machine of the cluster",
         evidence=(evidence,),
         fix=(f"ip route get {peer}", "ip route"),
@@ -285,35 +299,39 @@ class DockerNetwork(NamedTuple):
 
     name: str
     subnet: str
-    hides_routes: bool  # those outside, to the addresses that it has itself
+    hides_routes: bool  # it shadows external routes to the addresses in its subnet
 
 
-def _overlaps(facts: Facts) -> Iterator[Finding]:
-    """Docker's networks with addresses that are in use outside, which containers cannot reach."""
-    network_routes = _network_routes(facts)
+def _check_overlaps(facts: Facts) -> Iterator[Finding]:
+    """Find Docker networks that overlap external addresses, which containers then cannot reach."""
+    network_routes = _non_default_routes(facts)
     for name, subnet, hides_routes in _docker_networks(facts):
         docker_network = f"Docker's network {name}, {subnet}"
-        hidden_route = _route_within(subnet, network_routes) if hides_routes else None
+        hidden_route = _overlapping_route(subnet, network_routes) if hides_routes else None
         if hidden_route is not None:
             hidden = f"the route {hidden_route['network']} of {hidden_route['card']}"
-            yield _overlap(f"{docker_network}, overlaps {hidden}", name)
+            yield _overlap_finding(f"{docker_network}, overlaps {hidden}", name)
             return
         for server in facts[RESOLVER]["answers"]:
             if ":" not in server and _is_any_in([server], subnet):
-                yield _overlap(f"the name server {server} lies within {docker_network}", name)
+                yield _overlap_finding(
+                    f"the name server {server} lies within {docker_network}", name
+                )
                 return
 
 
-def _route_within(subnet: str, routes: Iterable[Route]) -> Route | None:
-    """Return the first route to other machines that has addresses of a subnet."""
-    subnet_network = _network(subnet)
+def _overlapping_route(subnet: str, routes: Iterable[Route]) -> Route | None:
+    """Return the first route to other machines that overlaps a subnet."""
+    subnet_network = _parse_network(subnet)
     for route in routes:
-        if _leads_outside(route["card"]) and _network(route["network"]).overlaps(subnet_network):
+        if _is_external_interface(route["card"]) and _parse_network(route["network"]).overlaps(
+            subnet_network
+        ):
             return route
     return None
 
 
-def _network_routes(facts: Facts) -> list[Route]:
+def _non_default_routes(facts: Facts) -> list[Route]:
     """Return the routes of the main table, without the default ones."""
     routes = facts[ROUTES]["routes"]
     return [route for route in routes if not route["network"].endswith("/0")]
@@ -322,14 +340,14 @@ def _network_routes(facts: Facts) -> list[Route]:
 def _docker_networks(facts: Facts) -> list[DockerNetwork]:
     """Return Docker's networks on this machine.
 
-    A bridge hides routes. A wide route around an overlay network is hidden only for what is within
-    that, so it counts if a machine of the cluster is.
+    A bridge always hides routes. An overlay network hides only its own part of a wider route, so it
+    counts only if a machine of the cluster is in that part.
     """
     networks = []
-    for route in _network_routes(facts):
-        card = route["card"]
-        if card.startswith(BRIDGE_NAMES):
-            bridge = DockerNetwork(card, route["network"], hides_routes=True)
+    for route in _non_default_routes(facts):
+        interface = route["card"]
+        if interface.startswith(BRIDGE_NAMES):
+            bridge = DockerNetwork(interface, route["network"], hides_routes=True)
             networks.append(bridge)
     machines = [_own_address(facts), *facts[PEERS]["asked"]]
     overlays = facts[ROUTES]["overlays"]
@@ -341,12 +359,12 @@ def _docker_networks(facts: Facts) -> list[DockerNetwork]:
 
 def _is_any_in(addresses: Sequence[str], subnet: str) -> bool:
     """Whether one of these IPv4 addresses is in a subnet; "" stands for one that is not known."""
-    network = _network(subnet)
+    network = _parse_network(subnet)
     known_addresses = filter(None, addresses)
     return any(IPv4Address(address) in network for address in known_addresses)
 
 
-def _overlap(cause: str, name: str) -> Finding:
+def _overlap_finding(cause: str, name: str) -> Finding:
     return warning(
         cause=cause,
         evidence=("ip route", f"docker network inspect {name}"),
@@ -354,65 +372,65 @@ def _overlap(cause: str, name: str) -> Finding:
     )
 
 
-def _ports(facts: Facts) -> Iterator[Finding]:
-    """A foreign program has a port that one of ours needs; or ours has one open to everybody."""
+def _check_ports(facts: Facts) -> Iterator[Finding]:
+    """Find another program on a port that one of ours needs, or a port of ours that is exposed."""
     own_address = _own_address(facts)
-    owners = _port_owners(facts)
+    programs_by_port = _needed_ports(facts)
     for listener in facts[LISTENERS]:
         port = listener["port"]
-        programs = owners.get(port)
-        if programs is None or not _is_in_the_way(listener, programs, own_address):
+        programs = programs_by_port.get(port)
+        if programs is None or not _is_port_conflict(listener, programs, own_address):
             continue
         unit = f", {listener['unit']}" if listener["unit"] else ""
         holder = f"{listener['program']} (pid {listener['pid']}{unit})"
-        yield Finding(
+        yield failure(
             cause=f"{holder} has port {port} of {listener['address']}, which {programs[0]} needs",
             evidence=(f"ss -ln{listener['protocol'][0]}p 'sport = {port}'",),
-            fix=(_free(listener, programs),),
-            explains=(*CLUSTER, "unit.*", "eng.socket", "host.dns"),
+            fix=(_free_port_command(listener, programs),),
+            explains=(*BROKEN_WITHOUT_CLUSTER, "unit.*", "eng.socket", "host.dns"),
         )
         return
-    yield from _exposed(facts)
+    yield from _check_exposed_ports(facts)
 
 
-def _is_in_the_way(listener: Listener, programs: Programs, own_address: str) -> bool:
-    """Whether a foreign program has the port where one of `programs` needs it."""
+def _is_port_conflict(listener: Listener, programs: Programs, own_address: str) -> bool:
+    """Whether another program holds the port at an address where one of `programs` needs it."""
     needed_addresses = [own_address, "127.0.0.1"]
     if listener["port"] == 53:
         needed_addresses = [dns.ADDRESS]
     if listener["address"] not in (*needed_addresses, *ANY_ADDRESS):
         return False
-    return bool(listener["program"]) and not _is_owner(listener, programs)
+    return bool(listener["program"]) and not _is_our_listener(listener, programs)
 
 
-def _port_owners(facts: Facts) -> dict[int, Programs]:
+def _needed_ports(facts: Facts) -> dict[int, Programs]:
     """Return the programs of ours that need a port on a node of this role and Swarm, by port."""
-    owners = dict(OWNERS)
-    if facts.maybe("spec").get("role") != "server":
-        for port in SERVERS_ONLY:
-            del owners[port]
+    programs_by_port = dict(PROGRAMS_BY_PORT)
+    if facts.known_object("spec").get("role") != "server":
+        for port in SERVER_PORTS:
+            del programs_by_port[port]
     if facts.get("mode") == "native":
-        del owners[2376]
+        del programs_by_port[2376]
     else:
-        owners.pop(2377, None)
-    return owners
+        programs_by_port.pop(2377, None)
+    return programs_by_port
 
 
-def _is_owner(listener: Listener, programs: Programs) -> bool:
-    """Whether it is one of these programs, and as Consul the agent's own, not another one."""
+def _is_our_listener(listener: Listener, programs: Programs) -> bool:
+    """Whether the listener is one of these programs; for Consul, the one that the agent runs."""
     if not listener["program"].startswith(programs):
         return False
-    if listener["port"] not in CONSULS:
+    if listener["port"] not in CONSUL_PORTS:
         return True
     our_units = ("", paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT)
     return listener["unit"] in our_units
 
 
-def _free(listener: Listener, programs: Programs) -> str:
-    """Return the command that frees a port for `programs`, or that names the container to be ended.
+def _free_port_command(listener: Listener, programs: Programs) -> str:
+    """Return the command that frees a port for `programs`, or names the container to be stopped.
 
-    Most daemons try their port again by themselves. An Engine that cannot listen for its Swarm runs
-    on without it, and is restarted once the port is free.
+    Most daemons retry their port by themselves. An Engine that cannot listen for its Swarm keeps
+    running without it, so it is restarted once the port is free.
     """
     port = listener["port"]
     if listener["program"] == "docker-proxy":
@@ -430,8 +448,8 @@ def _free(listener: Listener, programs: Programs) -> str:
     return f"{stop}  # if nobody needs {program}"
 
 
-def _exposed(facts: Facts) -> Iterator[Finding]:
-    """What gives the whole cluster away to whoever reaches it: Consul's HTTP, a plain Engine."""
+def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
+    """Find a public port that gives the cluster away: Consul's HTTP, or an Engine without TLS."""
     public_addresses = [each for each in addresses_of(facts[CARDS]) if IPv4Address(each).is_global]
     for listener in facts[LISTENERS]:
         port = listener["port"]
@@ -448,21 +466,21 @@ def _exposed(facts: Facts) -> Iterator[Finding]:
             reached_at = address
         else:
             continue
-        # Who comes by a private address is let in as before: he may need it.
-        closed = f"-d {reached_at} " if reached_at in public_addresses else ""
+        # Close only the public address: clients on a private one may need the port.
+        destination = f"-d {reached_at} " if reached_at in public_addresses else ""
         yield warning(
             cause=f"port {port} of {program or '?'} is open to everybody at {reached_at}",
             evidence=(f"ss -lntp 'sport = {port}': {address}",),
-            fix=(f"iptables -I INPUT ! -i lo {closed}-p tcp --dport {port} -j DROP",),
+            fix=(f"iptables -I INPUT ! -i lo {destination}-p tcp --dport {port} -j DROP",),
         )
         return
 
 
-def _ports_in(facts: Facts) -> list[Port]:
+def _inbound_ports(facts: Facts) -> list[Port]:
     """Return the ports by which other machines of the cluster reach this one."""
     is_native = facts.get("mode") == "native"
-    is_server = facts.maybe("spec").get("role") == "server"
-    ports = [*PORTS_OF_ALL]
+    is_server = facts.known_object("spec").get("role") == "server"
+    ports = [*COMMON_INBOUND_PORTS]
     if is_server:
         ports.append(("tcp", paths.CONSUL_RPC_PORT))
     if is_native:
@@ -474,56 +492,56 @@ def _ports_in(facts: Facts) -> list[Port]:
     return ports
 
 
-def _firewall(facts: Facts) -> Iterator[Finding]:
-    """Each packet that the cluster needs, through each rule that is in force here.
+def _check_firewall(facts: Facts) -> Iterator[Finding]:
+    """Trace each packet that the cluster needs through the local firewall, and report drops.
 
-    A node that knows no other machine yet is judged by the first address of its network, where one
-    may come: what would be dropped is worth a note then.
+    If the node knows no other machine yet, the first address of its network stands in for one, and
+    a drop is only a note.
     """
     firewall = facts[FIREWALL]
     own_address = _own_address(facts)
-    card, _ = _cluster_card(facts)
+    interface, _ = _cluster_interface(facts)
     known_peers = _known_peers(facts)
-    if not own_address or not card:
+    if not own_address or not interface:
         return
-    network = _cluster_network(facts, card)
+    network = _cluster_network(facts, interface)
     first_address = str(network[1])
     packets_in = []
     packets_out = []
     for peer in known_peers or [first_address]:
-        for protocol, port in _ports_in(facts):
-            packets_in.append(Packet(protocol, port, peer, own_address, card))
-        for protocol, port in PORTS_OUT:
-            packets_out.append(Packet(protocol, port, own_address, peer, card, is_in=False))
+        for protocol, port in _inbound_ports(facts):
+            packets_in.append(Packet(protocol, port, peer, own_address, interface))
+        for protocol, port in OUTBOUND_PORTS:
+            packets_out.append(Packet(protocol, port, own_address, peer, interface, is_in=False))
     tables = parsed(firewall)
-    problem = partial(
+    make_finding = partial(
         Finding,
         severity="fail" if known_peers else "info",
-        explains=("host.net.peers", *CLUSTER) if known_peers else (),
+        explains=("host.net.peers", *BROKEN_WITHOUT_CLUSTER) if known_peers else (),
     )
 
     dropped_in = _dropped_packets(tables, packets_in)
     if dropped_in:
         packet, _ = next(iter(dropped_in.values()))
-        yield problem(
+        yield make_finding(
             cause=f"the firewall here drops {', '.join(dropped_in)} from {packet.source}",
-            evidence=_rules_of(dropped_in),
-            fix=_openings_in(firewall, dropped_in, network),
+            evidence=_dropping_rules(dropped_in),
+            fix=_allow_inbound_commands(firewall, dropped_in, network),
         )
     dropped_out = _dropped_packets(tables, packets_out)
     if dropped_out:
         packet, _ = next(iter(dropped_out.values()))
-        yield problem(
+        yield make_finding(
             cause=f"the firewall here drops {', '.join(dropped_out)} to {packet.destination}",
-            evidence=_rules_of(dropped_out),
-            fix=_iptables_openings("OUTPUT -d", dropped_out, network),
+            evidence=_dropping_rules(dropped_out),
+            fix=_iptables_allow_commands("OUTPUT -d", dropped_out, network),
         )
-    yield from _container_names(facts, tables)
+    yield from _check_container_dns(facts, tables)
 
 
-def _dropped_packets(tables: Tables, packets: Iterable[Packet]) -> Dropped:
+def _dropped_packets(tables: Tables, packets: Iterable[Packet]) -> DroppedPackets:
     """Return one packet for each port; of several machines' the last."""
-    dropped_packets: Dropped = {}
+    dropped_packets: DroppedPackets = {}
     for packet in packets:
         rule = dropped(tables, packet)
         if rule:
@@ -532,71 +550,75 @@ def _dropped_packets(tables: Tables, packets: Iterable[Packet]) -> Dropped:
     return dropped_packets
 
 
-def _rules_of(dropped_packets: Dropped) -> tuple[str, ...]:
-    """Return the first three rules that drop them, each once."""
+def _dropping_rules(dropped_packets: DroppedPackets) -> tuple[str, ...]:
+    """Return the first three distinct rules that drop these packets."""
     rules = [rule for _, rule in dropped_packets.values()]
     different_rules = dict.fromkeys(rules)
     return tuple(different_rules)[:3]
 
 
-def _cluster_network(facts: Facts, card: str) -> IPv4Network:
-    """Return the network of the cluster address, which `card` has."""
+def _cluster_network(facts: Facts, interface: str) -> IPv4Network:
+    """Return the network of the cluster address, which is on this interface."""
     own_address = _own_address(facts)
-    for address in facts[CARDS]["cards"][card]["addresses"]:
+    for address in facts[CARDS]["cards"][interface]["addresses"]:
         has_network = not address.endswith("/32")
         if has_network and _without_prefix(address) == own_address:
-            return _network(address)
-    # Of a provider that routes each address; the others are near.
-    return _network(f"{own_address}/24")
+            return _parse_network(address)
+    # The provider routes each address by itself (/32). Assume that the other machines are near.
+    return _parse_network(f"{own_address}/24")
 
 
-def _container_names(facts: Facts, tables: Tables) -> Iterator[Finding]:
-    """Containers ask this machine, which other firewalls than the cluster's see as from outside."""
+def _check_container_dns(facts: Facts, tables: Tables) -> Iterator[Finding]:
+    """Find a firewall that drops containers' DNS queries to this machine as external traffic."""
     bridge = facts[CARDS]["cards"].get("docker0")
     if not bridge or not bridge["addresses"]:
         return
-    network = _network(bridge["addresses"][0])
+    network = _parse_network(bridge["addresses"][0])
     if network.prefixlen > 30:
-        return  # it has no room for a container
+        return  # it has no address for a container
     container = str(network[-2])  # the last address that one can have
-    question = Packet("udp", 53, container, dns.ADDRESS, "docker0")
-    rule = dropped(tables, question)
+    query = Packet("udp", 53, container, dns.ADDRESS, "docker0")
+    rule = dropped(tables, query)
     engine_options = options_in(facts.known(OPTIONS_FILE))
     if not rule or dns.ADDRESS not in engine_options.get("dns", ()):
         return
-    opening = f"{program_for([rule])} -I INPUT -d {dns.ADDRESS} -p udp --dport 53 -j ACCEPT"
+    allow = f"{iptables_program_for([rule])} -I INPUT -d {dns.ADDRESS} -p udp --dport 53 -j ACCEPT"
     if facts[FIREWALL]["has_ufw"]:
-        opening = f"ufw allow to {dns.ADDRESS} port 53"
-    yield Finding(
+        allow = f"ufw allow to {dns.ADDRESS} port 53"
+    yield failure(
         cause=f"the firewall here drops containers' DNS queries (to {dns.ADDRESS})",
         evidence=(rule,),
-        fix=(opening,),
+        fix=(allow,),
     )
 
 
-def _openings_in(firewall: Firewall, ports: Dropped, network: IPv4Network) -> Commands:
-    """Return the commands that let packets to `ports` in, by what manages the firewall here."""
+def _allow_inbound_commands(
+    firewall: Firewall, ports: DroppedPackets, network: IPv4Network
+) -> Commands:
+    """Return the commands that allow packets to `ports`, for the tool that manages the firewall."""
     if firewall["has_ufw"]:
         return tuple(
             f"ufw allow proto {protocol} from {network} to any port {numbers}"
-            for protocol, numbers in _by_protocol(ports).items()
+            for protocol, numbers in _ports_by_protocol(ports).items()
         )
     if firewall["has_firewalld"]:
         trust = f"--zone=trusted --add-source={network}"  # a reload would flush others' rules
         return (f"firewall-cmd {trust}", f"firewall-cmd --permanent {trust}")
-    return _iptables_openings("INPUT -s", ports, network)
+    return _iptables_allow_commands("INPUT -s", ports, network)
 
 
-def _iptables_openings(direction: str, ports: Dropped, network: IPv4Network) -> Commands:
-    """Return commands with `direction`: the chain, and the option for the others' addresses."""
-    insert = f"{program_for(_rules_of(ports))} -I {direction} {network}"
+def _iptables_allow_commands(
+    direction: str, ports: DroppedPackets, network: IPv4Network
+) -> Commands:
+    """Return iptables commands that allow `ports`; `direction` is `INPUT -s` or `OUTPUT -d`."""
+    insert = f"{iptables_program_for(_dropping_rules(ports))} -I {direction} {network}"
     return tuple(
         f"{insert} -p {protocol} -m multiport --dports {numbers} -j ACCEPT"
-        for protocol, numbers in _by_protocol(ports).items()
+        for protocol, numbers in _ports_by_protocol(ports).items()
     )
 
 
-def _by_protocol(ports: Iterable[str]) -> dict[str, str]:
+def _ports_by_protocol(ports: Iterable[str]) -> dict[str, str]:
     """Return `{"tcp": "8301,8300"}` for `tcp 8301` and `tcp 8300`."""
     numbers: dict[str, str] = {}
     for port in ports:
@@ -609,11 +631,19 @@ def _by_protocol(ports: Iterable[str]) -> dict[str, str]:
 
 
 CHECKS = (
-    settling("host.net.address", "host", "the cluster address is on an interface", _address),
-    Check("host.net.mtu", "host", "overlay networks fit into the network's packets", narrow_card),
-    settling("host.net.route", "host", "routes lead to the other machines", _route),
-    Check("host.net.ports", "host", "no other program has a port that the node needs", _ports),
-    Check("host.net.firewall", "host", "no local rule drops what the cluster needs", _firewall),
+    post_startup_check(
+        "host.net.address", "host", "the cluster address is on an interface", _check_address
+    ),
+    Check("host.net.mtu", "host", "overlay networks fit into the network's packets", check_mtu),
+    post_startup_check(
+        "host.net.route", "host", "routes lead to the other machines", _check_routes
+    ),
+    Check(
+        "host.net.ports", "host", "no other program has a port that the node needs", _check_ports
+    ),
+    Check(
+        "host.net.firewall", "host", "no local rule drops what the cluster needs", _check_firewall
+    ),
     *node_reachability.CHECKS,
     *host_dns.CHECKS,
 )

@@ -1,9 +1,9 @@
-"""Whether the other machines of the cluster answer, and what it means where they do not.
+"""Checks that the other machines of the cluster answer, and explains why if they do not.
 
-Each was asked for a TCP connection to the ports of Consul and of the Swarm (the fact `net.peers`).
-`refused` proves that the machine is there and the program is down. `timeout` means a filter on the
-way, or a machine that is off. The kernel's table of neighbours tells these two apart, for machines
-on the same wire.
+The fact `net.peers` has the results of TCP connections to the ports of Consul and the Swarm on
+each. `refused` proves that the machine is up and the program is down. `timeout` means a firewall in
+between, or a machine that is off. For machines on the same link, the kernel's neighbour table
+distinguishes these two.
 """
 
 from __future__ import annotations
@@ -11,41 +11,50 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.host import CLUSTER
+from nodeagent.diagnose.checks.host import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.facts.consul_cluster import CONSUL_AGENT
 from nodeagent.diagnose.facts.preconditions import SPEC
-from nodeagent.diagnose.findings import Facts, Finding, settling, warning
+from nodeagent.diagnose.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.machine.model import JsonObject
 
-# What a port explains that is filtered on the way to every server.
-FILTERED = {
-    str(paths.CONSUL_RPC_PORT): CLUSTER,
-    str(paths.CONSUL_GOSSIP_PORT): CLUSTER,
+# The checks that fail if a port is filtered for every server, by port.
+BROKEN_WITHOUT_PORT = {
+    str(paths.CONSUL_RPC_PORT): BROKEN_WITHOUT_CLUSTER,
+    str(paths.CONSUL_GOSSIP_PORT): BROKEN_WITHOUT_CLUSTER,
     "2377": ("swarm.*",),
 }
 
 
-def _peers(facts: Facts) -> Iterator[Finding]:
-    """A refusal is that machine's fault; silence of all is this one's, or of the way."""
-    for judge in (_outdated_join, _cut_off, _filtered_port, _troubled_server):
-        finding = judge(facts)
+def _check_peers(facts: Facts) -> Iterator[Finding]:
+    """Report the first of these findings that applies.
+
+    A refusal is the other machine's fault. If no machine answers, the fault is here or in the
+    network.
+    """
+    for find in (
+        _outdated_join_finding,
+        _cut_off_finding,
+        _filtered_port_finding,
+        _unreachable_server_finding,
+    ):
+        finding = find(facts)
         if finding is not None:
             yield finding
             return
 
 
-def _outdated_join(facts: Facts) -> Finding | None:
-    """An address of `join` at which nobody is, in a cluster whose servers are all elsewhere.
+def _outdated_join_finding(facts: Facts) -> Finding | None:
+    """Return a warning for a dead address in `join`, if the cluster's servers are all elsewhere.
 
-    A server that is only off stays among raft's.
+    A server that is merely off is still a Raft peer, and so does not count.
     """
     consul = facts.known(CONSUL_AGENT) or {}
     voters = {peer.rpartition(":")[0] for peer in consul.get("peers") or ()}
     if not consul.get("leader") or not voters:
         return None
-    places = facts[SPEC].get("join") or ()
+    join_entries = facts[SPEC].get("join") or ()
     for server in _silent_machines(facts):
-        if server in places and server not in voters:
+        if server in join_entries and server not in voters:
             present_servers = ", ".join(sorted(voters))
             return warning(
                 cause=f"join names {server}, where no server of this cluster is",
@@ -64,52 +73,52 @@ def _silent_machines(facts: Facts) -> list[str]:
     return silent_machines
 
 
-def _cut_off(facts: Facts) -> Finding | None:
-    """No machine answers at all: this node is cut off.
+def _cut_off_finding(facts: Facts) -> Finding | None:
+    """Return a finding if no machine answers at all, so that this node is cut off.
 
-    That is certain of a worker, and where some machine is on the wire. Else the others may be off:
-    then it is a warning, and with a single other machine that one is blamed.
+    That is certain on a worker, and if some machine answers ARP. Otherwise the others may be off,
+    so it is a warning. If there is only one other machine, the fault is then taken to be there.
     """
     peers = facts["net.peers"]
     asked = peers["asked"]
     servers = peers["servers"]
     silent = _silent_machines(facts)
-    on_wire = [machine for machine in silent if peers["neighbours"].get(machine)]
+    on_link = [machine for machine in silent if peers["neighbours"].get(machine)]
     spec = facts.known(SPEC) or {}
-    is_certain = spec.get("role") == "worker" or bool(on_wire)
+    is_certain = spec.get("role") == "worker" or bool(on_link)
     if not servers or len(silent) < len(asked):
         return None
     if len(asked) == 1 and not is_certain:
         return None
     named_servers = ", ".join(servers[:3])
     cause = f"this node is cut off: no server of its cluster answers ({named_servers})"
-    if on_wire:
-        cause += f"; {on_wire[0]} answers ARP"
+    if on_link:
+        cause += f"; {on_link[0]} answers ARP"
     return Finding(
         cause=cause,
-        evidence=_connections(asked, silent[:4]),
+        evidence=_connection_evidence(asked, silent[:4]),
         fix=(
             f"ip route get {silent[0]}; ip neighbour",
             "have the provider's firewall let the cluster's machines reach each other",
         ),
         severity="fail" if is_certain else "warn",
         confidence="likely",
-        explains=CLUSTER if is_certain else (),
+        explains=BROKEN_WITHOUT_CLUSTER if is_certain else (),
     )
 
 
-def _filtered_port(facts: Facts) -> Finding | None:
-    """A port on which no server gives an answer, while each answers on another."""
+def _filtered_port_finding(facts: Facts) -> Finding | None:
+    """Return a failure for a port that times out on every server, while each answers on another."""
     asked = facts["net.peers"]["asked"]
     servers = facts["net.peers"]["servers"]
     silent_machines = _silent_machines(facts)
     if not servers or not set(servers).isdisjoint(silent_machines):
         return None
-    for port, explains in FILTERED.items():
+    for port, explains in BROKEN_WITHOUT_PORT.items():
         if all(asked[server].get(port) == "timeout" for server in servers):
-            return Finding(
+            return failure(
                 cause=f"no server gives an answer on port {port}: it is filtered on the way",
-                evidence=_connections(asked, servers[:4]),
+                evidence=_connection_evidence(asked, servers[:4]),
                 fix=(f"have the provider's firewall let TCP {port} through to the servers",),
                 confidence="likely",
                 explains=explains,
@@ -117,8 +126,8 @@ def _filtered_port(facts: Facts) -> Finding | None:
     return None
 
 
-def _troubled_server(facts: Facts) -> Finding | None:
-    """The first server with a port that takes no connection."""
+def _unreachable_server_finding(facts: Facts) -> Finding | None:
+    """Return a warning for the first server with a port that accepts no connection."""
     peers = facts["net.peers"]
     for server in peers["servers"]:
         answers = peers["asked"].get(server, {})
@@ -141,20 +150,22 @@ def _troubled_server(facts: Facts) -> Finding | None:
             problem = f"gives no answer on port {ports}: filtered on the way"
         return warning(
             cause=f"the server {server} {problem}",
-            evidence=_connections(peers["asked"], [server]),
+            evidence=_connection_evidence(peers["asked"], [server]),
             fix=(f"on {server}: nodeagent diagnose",),
             confidence="likely",
         )
     return None
 
 
-def _connections(asked: JsonObject, machines: Sequence[str]) -> tuple[str, ...]:
+def _connection_evidence(
+    answers_by_machine: JsonObject, machines: Sequence[str]
+) -> tuple[str, ...]:
     """Return `connect 10.10.0.11: 8301 connected, 8300 refused` for each of these machines."""
     lines = []
     for machine in machines:
-        answers = [f"{port} {answer}" for port, answer in asked[machine].items()]
+        answers = [f"{port} {answer}" for port, answer in answers_by_machine[machine].items()]
         lines.append(f"connect {machine}: {', '.join(answers)}")
     return tuple(lines)
 
 
-CHECKS = (settling("host.net.peers", "host", "the other servers answer", _peers),)
+CHECKS = (post_startup_check("host.net.peers", "host", "the other servers answer", _check_peers),)

@@ -1,26 +1,26 @@
-"""Whether the packages that a node's programs are from are whole."""
+"""Checks that the packages which provide a node's programs are completely installed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from nodeagent.diagnose.facts.packages import NOTHING, PACKAGES, Packages
-from nodeagent.diagnose.findings import Check, Facts, Finding, warning
+from nodeagent.diagnose.findings import Check, Facts, Finding, failure, warning
 
-# What a program that is gone can break.
-EXPLAINS = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status", "host.sysctl")
+# The checks that a missing program can break.
+BROKEN_WITHOUT_PROGRAM = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status", "host.sysctl")
 
 
-def _packages(facts: Facts) -> Iterator[Finding]:
-    """A program that is gone is also said where nothing has missed it yet."""
-    packages: Packages = facts.newer(PACKAGES.name, NOTHING)
+def _check_packages(facts: Facts) -> Iterator[Finding]:
+    """Find missing files of packages, even if nothing has failed yet, and unfinished installs."""
+    packages: Packages = facts.if_collected(PACKAGES.name, NOTHING)
     for package, files in packages["missing"].items():
-        yield Finding(
+        yield failure(
             cause=f"{files[0]} is not there: it belongs to the package {package}",
             evidence=tuple(f"missing: {path}" for path in files[:5]),
             fix=(f"apt-get install --reinstall {package}",),
-            explains=EXPLAINS,
-            lasts=True,
+            explains=BROKEN_WITHOUT_PROGRAM,
+            is_persistent=True,
         )
     if packages["unfinished"]:
         names = ", ".join(packages["unfinished"][:5])
@@ -31,4 +31,6 @@ def _packages(facts: Facts) -> Iterator[Finding]:
         )
 
 
-CHECKS = (Check("host.packages", "host", "the packages of a node's programs are whole", _packages),)
+CHECKS = (
+    Check("host.packages", "host", "the packages of a node's programs are whole", _check_packages),
+)

@@ -1,6 +1,6 @@
-"""Checks of the surroundings: whether `diagnose` can see what it needs, and has a spec to go by.
+"""Checks that `diagnose` can see what it needs, and has a valid spec.
 
-They come first in the order of blame. What they find says how far the others can be trusted.
+These checks come first. Their findings say how far the others can be trusted.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Iterator
 
 from nodeagent import paths
 from nodeagent.diagnose.facts.preconditions import RUN, SPEC
-from nodeagent.diagnose.findings import Check, Facts, Finding, note
+from nodeagent.diagnose.findings import Check, Facts, Finding, failure, note
 
 
-def _root(facts: Facts) -> Iterator[Finding]:
-    """For information only: what an ordinary user may not see is reported as unknown anyway."""
+def _check_root(facts: Facts) -> Iterator[Finding]:
+    """Note that the user is not root. What they may not see is reported as unknown anyway."""
     if not facts[RUN]["is_root"]:
         yield note(
             cause="without root much of this node cannot be seen",
@@ -21,15 +21,15 @@ def _root(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _spec(facts: Facts) -> Iterator[Finding]:
-    """An agent without a spec that it can read does nothing: this explains all its checks."""
+def _check_spec(facts: Facts) -> Iterator[Finding]:
+    """Find a spec that is missing or invalid. The agent then does nothing, which explains ag.*."""
     problem = facts[SPEC]["problem"]
     if not problem:
         return
     fix = f"nodeagent validate {paths.SPEC}"
-    if problem.endswith("is not there"):
+    if facts[SPEC].get("is_missing"):
         fix = "nodeagent install --spec FILE --secrets FILE"
-    yield Finding(
+    yield failure(
         cause=f"the spec is wrong: {problem}",
         evidence=(str(paths.SPEC),),
         fix=(fix,),
@@ -38,6 +38,6 @@ def _spec(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
-    Check("run.root", "run", "diagnose is run by root, and sees all it needs", _root),
-    Check("run.spec", "run", "the spec is there and valid", _spec),
+    Check("run.root", "run", "diagnose is run by root, and sees all it needs", _check_root),
+    Check("run.spec", "run", "the spec is there and valid", _check_spec),
 )

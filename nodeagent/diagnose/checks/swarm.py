@@ -1,11 +1,11 @@
-"""Checks of the Swarm: this node is in its cluster's one Swarm, of either kind, and does its part.
+"""Checks that this node is in its cluster's Swarm, native or classic, and takes part in it.
 
-Facts come from diagnose/facts/swarm.py; the source `swarm.overlay` is in diagnose/facts/overlay.py.
-Most checks are about a native Swarm and yield nothing in a classic one; the last two are the other
-way round.
+The facts come from diagnose/facts/swarm.py, and the source `swarm.overlay` from
+diagnose/facts/overlay.py. Most checks are about a native Swarm and yield nothing in a classic one.
+The last two are only about a classic Swarm.
 
-What a native Swarm's certificate says of a node is there while the Engine is down. Its subject has
-the id of the Swarm as O, the role as OU and the node's id as CN.
+A native Swarm's node certificate can be read while the Engine is down. Its subject has the Swarm's
+id as O, the role as OU and the node's id as CN.
 """
 
 from __future__ import annotations
@@ -14,11 +14,15 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from functools import partial
 
 from nodeagent import paths
-from nodeagent.diagnose.checks.consul_common import RECOVER
-from nodeagent.diagnose.checks.network import VXLAN_BYTES, create_overlay, narrow_card
+from nodeagent.diagnose.checks.consul_common import RECOVER_COMMAND
+from nodeagent.diagnose.checks.engine_common import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE
+from nodeagent.diagnose.checks.network import (
+    VXLAN_OVERHEAD_BYTES,
+    check_mtu,
+    create_overlay_command,
+)
 from nodeagent.diagnose.facts.network import CARDS, addresses_of
 from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
@@ -29,7 +33,16 @@ from nodeagent.diagnose.facts.swarm import (
     SWARM_NODES,
     SWARM_RECORD,
 )
-from nodeagent.diagnose.findings import Check, Facts, Finding, note, settling, warning
+from nodeagent.diagnose.findings import (
+    Check,
+    Facts,
+    Finding,
+    failure,
+    join_first,
+    note,
+    post_startup_check,
+    warning,
+)
 from nodeagent.diagnose.step_findings import find_step, step_finding
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import JsonObject
@@ -40,9 +53,9 @@ from nodeagent.steps.swarm import swarm_nodes
 
 DAY_S = 86_400.0
 MAX_NAMES = 4  # of nodes that one finding lists
-ALL = ("swarm.*", "ag.status")
-broken = partial(Finding, explains=ALL)  # this node can do nothing in its Swarm
-OPEN = "have the provider's firewall let UDP 4789 and TCP and UDP 7946 through between all nodes"
+OPEN_OVERLAY_PORTS = (
+    "have the provider's firewall let UDP 4789 and TCP and UDP 7946 through between all nodes"
+)
 SWARM_ROLES = {"server": "manager", "worker": "worker"}  # by the role in the spec
 
 
@@ -54,7 +67,7 @@ def _certificate_file(facts: Facts) -> str:
     return f"{facts[SWARM_FILES]['place']}/certificates/swarm-node.crt"
 
 
-def _subject(facts: Facts) -> dict[str, str]:
+def _certificate_subject(facts: Facts) -> dict[str, str]:
     """Return the parts of the subject of the node's certificate; {} without one."""
     certificates = facts[SWARM_FILES].get("certificate")
     if not certificates:
@@ -66,94 +79,102 @@ def _subject(facts: Facts) -> dict[str, str]:
     return subject
 
 
-# -- by the Engine's files
+# -- from the Engine's files
 
 
-def _files(facts: Facts) -> Iterator[Finding]:
+def _check_files(facts: Facts) -> Iterator[Finding]:
+    """Find a damaged Swarm state on disk, and a node certificate that is not valid now."""
     files = facts[SWARM_FILES]
     now = facts[CLOCK]["now"]
     if not _is_native(facts) or not files["is_member"]:
         return
     if files["problem"]:
-        yield Finding(
+        yield failure(
             cause=f"this node's membership is damaged: {files['problem']}",
             evidence=(files["place"],),
-            explains=(*ALL, "unit.docker"),
+            explains=(*BROKEN_WITHOUT_SWARM, "unit.docker"),
         )
     for certificate in files["certificate"]:
         since_end_s = now - certificate["not_after"]
         if since_end_s > 0:
-            yield _expired(facts, days=since_end_s / DAY_S)
+            yield _expired_certificate_finding(facts, days=since_end_s / DAY_S)
         elif certificate["not_before"] > now:
-            yield Finding(
+            yield failure(
                 cause="this node's Swarm certificate is not valid yet: the clock is behind",
                 evidence=(_certificate_file(facts), "timedatectl"),
                 fix=("timedatectl set-ntp true",),
-                explains=(*ALL, "unit.docker"),
+                explains=(*BROKEN_WITHOUT_SWARM, "unit.docker"),
             )
 
 
-def _expired(facts: Facts, days: float) -> Finding:
-    """A worker can leave, and the agent joins again, if it is not the clock that is wrong.
+def _expired_certificate_finding(facts: Facts, days: float) -> Finding:
+    """Return the failure for an expired node certificate, with a fix that suits the node's role.
 
-    Of the managers, the last one to leave takes all services along: so first ask whether the others
-    have a leader.
+    Unless the clock is wrong, a worker can leave the Swarm, and the agent joins again. The last
+    manager to leave takes all services with it, so a manager must first check that the others have
+    a leader.
     """
-    is_manager = _subject(facts).get("OU") == "swarm-manager"
+    is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
     fix = "docker swarm leave --force  # if `date` is right"
     if is_manager:
         fix = "docker node ls  # on another manager: have they a leader? see --explain"
-    return Finding(
+    return failure(
         cause=f"its Swarm certificate expired {days:.0f} days ago: it was off for too long",
         evidence=(_certificate_file(facts),),
         fix=(fix,),
-        explains=(*ALL, "unit.docker"),
+        explains=(*BROKEN_WITHOUT_SWARM, "unit.docker"),
     )
 
 
-def _address(facts: Facts) -> Iterator[Finding]:
+def _check_address(facts: Facts) -> Iterator[Finding]:
+    """Find that the Swarm knows this node at an address which the machine no longer has."""
     files = facts[SWARM_FILES]
     address = files.get("address")
     own_addresses = set(addresses_of(facts[CARDS]))
     if not _is_native(facts) or not address or not own_addresses:
         return
     if address not in own_addresses:
-        yield broken(
+        yield failure(
             cause=f"the Swarm knows this node at {address}, which is not one of its addresses",
             evidence=(
                 f"{files['place']}/docker-state.json",
                 f"ip -4 address: {', '.join(sorted(own_addresses))}",
             ),
             fix=("systemctl restart nodeagent-identity.service nodeagent.service",),
+            explains=BROKEN_WITHOUT_SWARM,
         )
 
 
-def _split(facts: Facts) -> Iterator[Finding]:
-    own_id = _subject(facts).get("O", "")
+def _check_split(facts: Facts) -> Iterator[Finding]:
+    """Find that Consul's record, or a manager's certificate, names another Swarm than ours."""
+    own_id = _certificate_subject(facts).get("O", "")
     record = facts.known(SWARM_RECORD) or {}
     recorded_id = record.get("swarm_id")
     if not _is_native(facts) or not own_id:
         return
     if recorded_id and recorded_id != own_id:
-        yield broken(
+        yield failure(
             cause=f"this node is in Swarm {own_id}, but its cluster's is {recorded_id}",
             evidence=(f"{_certificate_file(facts)}: O={own_id}", "Consul's KV: swarm/state"),
             fix=("nodeagent plan",),
+            explains=BROKEN_WITHOUT_SWARM,
         )
         return
     managers = facts.known(SWARM_MANAGERS) or {}
     for manager, (_, subject) in sorted(managers.items()):
         managers_swarm = re.search(r"O=([^,]+)", subject)
         if managers_swarm and managers_swarm[1] != own_id:
-            yield broken(
+            yield failure(
                 cause=f"there are two Swarms: {own_id} here, and {managers_swarm[1]} at the "
                 f"manager {manager}",
                 evidence=(f"the certificate served at {manager}",),
+                explains=BROKEN_WITHOUT_SWARM,
             )
 
 
-def _role(facts: Facts) -> Iterator[Finding]:
-    subject = _subject(facts)
+def _check_role(facts: Facts) -> Iterator[Finding]:
+    """Find that the role in the node's certificate is not the one that the spec gives it."""
+    subject = _certificate_subject(facts)
     role = subject.get("OU", "").removeprefix("swarm-")
     nodes_role = facts[SPEC].get("role", "")
     role_by_spec = SWARM_ROLES.get(nodes_role, "")
@@ -167,11 +188,11 @@ def _role(facts: Facts) -> Iterator[Finding]:
         )
 
 
-# -- by the Engine and the managers
+# -- from the Engine and the managers
 
 
-def _state(facts: Facts) -> Iterator[Finding]:
-    """Report what the Engine says of its Swarm, which it does without Consul or a leader."""
+def _check_state(facts: Facts) -> Iterator[Finding]:
+    """Report the Swarm state that the Engine shows, which it can without Consul or a leader."""
     if not _is_native(facts):
         return
     engine = facts[SWARM_ENGINE]
@@ -181,35 +202,38 @@ def _state(facts: Facts) -> Iterator[Finding]:
     if error:
         evidence = (*evidence, error)
     if state == "inactive" and facts[STATUS].get("ready_s") is None:
-        return  # it was in none yet, and ag.status has the reason
+        return  # it has never joined, and ag.status reports why
     if state == "locked":
-        yield broken(
+        yield failure(
             cause="the Swarm is locked on this manager: it needs its unlock key after a restart",
             evidence=evidence,
             fix=("docker swarm unlock",),
+            explains=BROKEN_WITHOUT_SWARM,
         )
     elif state == "inactive":
-        yield broken(
+        yield failure(
             cause="this node is in no Swarm any more: it was made to leave",
             evidence=evidence,
             fix=("nodeagent apply",),
+            explains=BROKEN_WITHOUT_SWARM,
         )
     elif state != "active" or error:
-        yield _not_active(facts, state, error, evidence)
+        yield _not_active_finding(facts, state, error, evidence)
 
 
-def _not_active(facts: Facts, state: str, error: str, evidence: tuple[str, ...]) -> Finding:
+def _not_active_finding(facts: Facts, state: str, error: str, evidence: tuple[str, ...]) -> Finding:
     managers = facts.known(SWARM_MANAGERS) or {}
     silent = _silent_managers(managers)
     cause = "this node does not take part in its Swarm"
     if managers:
         cause += f" ({len(managers) - len(silent)} of {len(managers)} managers answer)"
-    own_words = error.rpartition("desc = ")[2]  # gRPC has its codes before them
-    reason = own_words.partition(". ")[0] or f"its state is {state}"
-    return broken(
+    description = error.rpartition("desc = ")[2]  # gRPC puts its status code before it
+    reason = description.partition(". ")[0] or f"its state is {state}"
+    return failure(
         cause=f"{cause}: {reason}"[:150].rstrip(" ."),
         evidence=(*evidence, *silent),
-        fix=(RECOVER,) if "leader" in error else (),
+        fix=(RECOVER_COMMAND,) if "leader" in error else (),
+        explains=BROKEN_WITHOUT_SWARM,
     )
 
 
@@ -219,29 +243,31 @@ def _silent_managers(managers: Mapping[str, list[str]]) -> list[str]:
     return [f"{manager} ({answer})" for manager, (answer, _) in answers if answer != "connected"]
 
 
-def _managers(facts: Facts) -> Iterator[Finding]:
+def _check_managers(facts: Facts) -> Iterator[Finding]:
+    """Find managers that accept no connection: a failure if none does, otherwise a warning."""
     managers = facts[SWARM_MANAGERS]
     silent = _silent_managers(managers)
     if not _is_native(facts) or not silent:
         return
-    is_alone = len(silent) == len(managers)
+    are_all_silent = len(silent) == len(managers)
     count = f"{len(silent)} of {len(managers)}"
     yield Finding(
         cause=f"{count} of the Swarm's managers do not answer: {silent[0]}",
         evidence=tuple(silent),
-        severity="fail" if is_alone else "warn",
-        explains=("ag.status", "swarm.nodes") if is_alone else ("swarm.nodes",),
+        severity="fail" if are_all_silent else "warn",
+        explains=("ag.status", "swarm.nodes") if are_all_silent else ("swarm.nodes",),
     )
 
 
-def _nodes(facts: Facts) -> Iterator[Finding]:
+def _check_nodes(facts: Facts) -> Iterator[Finding]:
+    """Find that this node takes no tasks, that others are down, or an even number of managers."""
     nodes = facts[SWARM_NODES]
     own_id = facts[SWARM_ENGINE]["node_id"]
     is_being_updated = find_step(facts, "updates").get("state") == "waiting"
     for node in nodes:
-        is_spared = node["id"] == own_id and node["availability"] != "active"
+        is_drained_or_paused = node["id"] == own_id and node["availability"] != "active"
         held_for = node.get("held_for", "")
-        if is_spared and not is_being_updated and held_for in ("", ASKED, LEAVE):
+        if is_drained_or_paused and not is_being_updated and held_for in ("", ASKED, LEAVE):
             fix = f"docker node update --availability active {shlex.quote(own_id)}"
             yield warning(
                 cause=f"this node takes no new tasks: its availability is {node['availability']}",
@@ -267,8 +293,11 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _zones(facts: Facts) -> Iterator[Finding]:
-    """By the label `zone`. A cluster in one zone has nothing left when that goes: it is told so."""
+def _check_zones(facts: Facts) -> Iterator[Finding]:
+    """Find a zone, by the label `zone`, whose loss would end the quorum.
+
+    That is only a note if the cluster is in a single zone, or has fewer than three managers.
+    """
     nodes = facts[SWARM_NODES]
     zones = {node.get("zone", "") for node in nodes} - {""}
     managers = [node for node in nodes if node["role"] == "manager"]
@@ -276,22 +305,25 @@ def _zones(facts: Facts) -> Iterator[Finding]:
         inside = [node["name"] for node in managers if node.get("zone") == zone]
         if len(managers) - len(inside) >= majority(len(managers)):
             continue
-        report = warning if len(zones) > 1 and len(managers) >= 3 else note
-        yield report(
+        is_avoidable = len(zones) > 1 and len(managers) >= 3
+        yield Finding(
             cause=f"the loss of zone {zone} would end the quorum: it has {len(inside)} of "
             f"{len(managers)} servers",
             evidence=(f"zone={zone}: {', '.join(inside)}",),
+            severity="warn" if is_avoidable else "info",
         )
 
 
-# -- the way between containers
+# -- overlay networks
 
 
-def _overlay(facts: Facts) -> Iterator[Finding]:
-    """Judge two ports that only containers need: without them the Swarm has all nodes ready."""
+def _check_overlay(facts: Facts) -> Iterator[Finding]:
+    """Find blocked overlay traffic (ports 7946 and 4789), with which all nodes still look ready."""
     blocked = _nodes_without_gossip(facts["net.peers"])
     if blocked:
-        yield _parted(blocked, "do not find each other: TCP 7946 is dropped on the way", OPEN)
+        yield _overlay_failure(
+            blocked, "do not find each other: TCP 7946 is dropped on the way", OPEN_OVERLAY_PORTS
+        )
         return
     overlay = facts["swarm.overlay"]
     if not overlay:
@@ -307,20 +339,24 @@ def _overlay(facts: Facts) -> Iterator[Finding]:
         )
     pings_by_size: dict[int, dict[str, str]] = {}
     for node in overlay.get("nodes", ()):
-        most_bytes = node["most"]  # of a packet that reaches it; 0: none does
-        if most_bytes < node["mtu"]:
+        max_bytes = node["most"]  # of a packet that reaches it; 0: none does
+        if max_bytes < node["mtu"]:
             name = node["node"]
-            pings = pings_by_size.setdefault(most_bytes, {})
+            pings = pings_by_size.setdefault(max_bytes, {})
             pings[name] = f"ping {node['address']}, on {name}"
-    for most_bytes, pings in sorted(pings_by_size.items()):
-        if most_bytes:
-            effect = f"lose packets of more than {most_bytes} bytes"
-            finding = _parted(pings, effect, create_overlay(most_bytes + VXLAN_BYTES))
-            is_foreseen = any(narrow_card(facts))  # and common: that check says what to do
-            yield replace(finding, severity="warn") if is_foreseen else finding
+    for max_bytes, pings in sorted(pings_by_size.items()):
+        if max_bytes:
+            effect = f"lose packets of more than {max_bytes} bytes"
+            finding = _overlay_failure(
+                pings, effect, create_overlay_command(max_bytes + VXLAN_OVERHEAD_BYTES)
+            )
+            is_known_mtu_problem = any(
+                check_mtu(facts)
+            )  # which is common; host.net.mtu has the fix
+            yield replace(finding, severity="warn") if is_known_mtu_problem else finding
         else:
             effect = "do not reach each other: VXLAN (UDP 4789) is dropped on the way"
-            yield _parted(pings, effect, OPEN)
+            yield _overlay_failure(pings, effect, OPEN_OVERLAY_PORTS)
 
 
 def _nodes_without_gossip(peers: JsonObject) -> dict[str, str]:
@@ -336,13 +372,13 @@ def _nodes_without_gossip(peers: JsonObject) -> dict[str, str]:
     return blocked
 
 
-def _parted(evidence: dict[str, str], effect: str, fix: str) -> Finding:
-    """`evidence` is by node; `effect` says what containers here and there cannot do."""
-    nodes = list(evidence)
-    names = ", ".join(nodes[:3])
-    if len(nodes) > 3:
-        names += f" and {len(nodes) - 3} more"
-    return Finding(
+def _overlay_failure(evidence: dict[str, str], effect: str, fix: str) -> Finding:
+    """Return the failure for containers that are cut off from those on other nodes.
+
+    `evidence` has a line for each such node, and `effect` completes "containers here and on NODES".
+    """
+    names = join_first(list(evidence), 3)
+    return failure(
         cause=f"containers here and on {names} {effect}",
         evidence=tuple(evidence.values())[:MAX_NAMES],
         fix=(fix,),
@@ -353,21 +389,29 @@ def _parted(evidence: dict[str, str], effect: str, fix: str) -> Finding:
 # -- a classic Swarm
 
 
-def _containers(facts: Facts) -> Iterator[Finding]:
-    """The step `swarm` starts them; one that a signal has stopped runs, for its Engine."""
+def _check_containers(facts: Facts) -> Iterator[Finding]:
+    """Find containers of a classic Swarm that do not run, or that a signal has stopped.
+
+    The step `swarm` reports the former. It cannot see the latter, which the Engine shows as
+    running.
+    """
     for name, container in sorted(facts[SWARM_CONTAINERS].items()):
         if container.get("process") == "T":
-            yield broken(
+            yield failure(
                 cause=f"{name} is stopped by a signal: it exists but does not answer",
                 evidence=(f"/proc/{container['pid']}/stat: state T",),
                 fix=(f"kill -CONT {int(container['pid'])}",),
+                explains=BROKEN_WITHOUT_SWARM,
             )
-    not_running = step_finding(facts, "swarm", ("container-not-running",), ALL, is_broken=True)
+    not_running = step_finding(
+        facts, "swarm", ("container-not-running",), BROKEN_WITHOUT_SWARM, is_broken=True
+    )
     if not_running:
         yield not_running
 
 
-def _registered(facts: Facts) -> Iterator[Finding]:
+def _check_registration(facts: Facts) -> Iterator[Finding]:
+    """Find that a classic Swarm's keys in Consul lack this Engine, or a primary manager."""
     record = facts[SWARM_RECORD]
     own_address = facts["net.cards"]["address"]
     if facts[MODE] != "classic" or "registered" not in record:
@@ -375,30 +419,47 @@ def _registered(facts: Facts) -> Iterator[Finding]:
     engines = record["registered"].split()  # ip:port of each
     own_engines = [engine for engine in engines if engine.startswith(f"{own_address}:")]
     if own_address and not own_engines:
-        yield Finding(
+        yield failure(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
             fix=(f"{SYSTEM_DOCKER} restart {membership.JOIN}",),
         )
     if not record.get("primary"):
-        yield Finding(
+        yield failure(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
             fix=(f"{SYSTEM_DOCKER} restart {membership.MANAGER}",),
         )
 
 
-LIVE = ("unit.docker", "eng.socket")  # the checks without which the Engine cannot be asked
 CHECKS = (
-    Check("swarm.files", "swarm", "this node's Swarm certificate is valid", _files),
-    Check("swarm.address", "swarm", "the Swarm knows its address", _address, ("host.net.address",)),
-    Check("swarm.split", "swarm", "there is one Swarm", _split),
-    settling("swarm.role", "swarm", "this node has the role of its spec", _role),
-    settling("swarm.state", "swarm", "this node takes part in its Swarm", _state, LIVE),
-    settling("swarm.managers", "swarm", "the Swarm's managers answer", _managers, LIVE),
-    settling("swarm.nodes", "swarm", "all nodes are ready", _nodes, LIVE),
-    Check("swarm.zones", "swarm", "the quorum outlasts the loss of a zone", _zones),
-    settling("swarm.overlay", "swarm", "containers reach other nodes", _overlay, LIVE),
-    settling("swarm.containers", "swarm", "a classic Swarm's containers run", _containers),
-    settling("swarm.registered", "swarm", "a classic Swarm lists this node", _registered),
+    Check("swarm.files", "swarm", "this node's Swarm certificate is valid", _check_files),
+    Check(
+        "swarm.address",
+        "swarm",
+        "the Swarm knows its address",
+        _check_address,
+        ("host.net.address",),
+    ),
+    Check("swarm.split", "swarm", "there is one Swarm", _check_split),
+    post_startup_check("swarm.role", "swarm", "this node has the role of its spec", _check_role),
+    post_startup_check(
+        "swarm.state", "swarm", "this node takes part in its Swarm", _check_state, REQUIRES_ENGINE
+    ),
+    post_startup_check(
+        "swarm.managers", "swarm", "the Swarm's managers answer", _check_managers, REQUIRES_ENGINE
+    ),
+    post_startup_check(
+        "swarm.nodes", "swarm", "all nodes are ready", _check_nodes, REQUIRES_ENGINE
+    ),
+    Check("swarm.zones", "swarm", "the quorum survives the loss of a zone", _check_zones),
+    post_startup_check(
+        "swarm.overlay", "swarm", "containers reach other nodes", _check_overlay, REQUIRES_ENGINE
+    ),
+    post_startup_check(
+        "swarm.containers", "swarm", "a classic Swarm's containers run", _check_containers
+    ),
+    post_startup_check(
+        "swarm.registered", "swarm", "a classic Swarm lists this node", _check_registration
+    ),
 )

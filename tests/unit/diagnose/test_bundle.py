@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
-from nodeagent.diagnose import bundle, diagnose
+from nodeagent.diagnose import bundle, report, run_checks
 from nodeagent.diagnose.checks import CHECKS
 from nodeagent.diagnose.findings import Facts
 from nodeagent.errors import Exit
@@ -32,17 +32,17 @@ SECRETS = {
 BARE = ("0xk8z9y7cvb5", "7c37Cc8654", "pUqJrVyVRj5", "7f2c1a3e-5b6d", "MHcCAQ", "hunter22")
 
 
-@pytest.mark.parametrize("words", SECRETS.values(), ids=SECRETS.keys())
-def test_whatever_looks_like_a_secret_is_taken_out(words: str) -> None:
+@pytest.mark.parametrize("text", SECRETS.values(), ids=SECRETS.keys())
+def test_whatever_looks_like_a_secret_is_taken_out(text: str) -> None:
     scrub = Redactor()
-    said = scrub.text(f"before {words} after")
+    said = scrub.text(f"before {text} after")
     assert not any(each in said for each in BARE)
     assert said.startswith("before ")
     assert scrub.taken
 
 
 @pytest.mark.parametrize(
-    "words",
+    "text",
     [
         "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08",
         "node-id 5c1ef7b0-8f4c-4b55-9d0d-2d8a7c3f1e11 at 10.10.0.11:8300",
@@ -50,16 +50,16 @@ def test_whatever_looks_like_a_secret_is_taken_out(words: str) -> None:
         "gossip key a1b2c3d4",
     ],
 )
-def test_what_is_needed_to_act_stays(words: str) -> None:
-    assert Redactor().text(words) == words
+def test_what_is_needed_to_act_stays(text: str) -> None:
+    assert Redactor().text(text) == text
 
 
 def test_a_bundle_is_judged_as_the_node_was() -> None:
     facts = healthy()
-    said = diagnose.as_json(diagnose.diagnose(facts), facts, 0.1)
+    said = report.as_json(run_checks.diagnose(facts), facts, 0.1)
     text = bundle.pack(facts, said)
     again = bundle.read_facts(text)
-    assert diagnose.as_json(diagnose.diagnose(again), again, 0.1) == said
+    assert report.as_json(run_checks.diagnose(again), again, 0.1) == said
 
 
 def test_a_bundle_is_whole_and_scrubbed() -> None:
@@ -89,17 +89,17 @@ def test_facts_from_elsewhere_by_command(capfd: pytest.CaptureFixture[str]) -> N
     assert cli.main(["diagnose", "--list"]) == 0
     assert "run.spec" in capfd.readouterr().out
     assert cli.main(["diagnose", "--list", "--json"]) == 0
-    rows = json.loads(capfd.readouterr().out)["checks"]
-    assert [row["id"] for row in rows] == [check.id for check in CHECKS]
+    entries = json.loads(capfd.readouterr().out)["checks"]
+    assert [entry["id"] for entry in entries] == [check.id for check in CHECKS]
 
 
-def test_a_bundle_of_a_machine_that_nobody_could_look_at_is_judged_itself(
+def test_a_bundle_of_a_machine_that_nobody_could_inspect_is_judged_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def look(*_arguments: object, **_options: object) -> Facts:
-        raise AssertionError("this machine was looked at")
+    def collect_facts(*_arguments: object, **_options: object) -> Facts:
+        raise AssertionError("this machine was inspected")
 
-    monkeypatch.setattr(diagnose, "look", look)
+    monkeypatch.setattr(run_checks, "collect_facts", collect_facts)
     file = tmp_path / "bundle.json"
     file.write_text(bundle.pack(Facts({}, {"units": "timed out"}), {}))
     assert cli.main(["diagnose", "--facts", str(file)]) == Exit.INCOMPLETE

@@ -1,4 +1,4 @@
-"""A look that blames is made again while the agent gets on."""
+"""A diagnosis that finds a fault is repeated while the agent makes progress."""
 
 import json
 from types import SimpleNamespace
@@ -7,47 +7,47 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.concurrent_changes import MAX_LOOKS, steady_look
+from nodeagent.diagnose.concurrent_changes import MAX_ATTEMPTS, steady_look
 from tests.unit.simulation.files import FakeFiles
 
 WRITING = ("changing", "write consul.json")
 
 
 @pytest.mark.parametrize(
-    ("looks", "expected"),
+    ("attempts", "expected"),
     [
         pytest.param([("fail", WRITING)], "fail", id="the agent hangs in a change"),
         pytest.param([("ok", ("done", "runs"))], "ok", id="nothing is blamed"),
         pytest.param(
             [("fail", ("changing", "start Consul")), ("converging", ("done", "runs"))],
             "converging",
-            id="the file came during the look",
+            id="the file came during the diagnosis",
         ),
         pytest.param(
             [("fail", ("failing", "refused")), ("fail", ("failing", "no answer"))],
             "fail",
-            id="other words for a failure are no progress",
+            id="another message for a failure is no progress",
         ),
         pytest.param(
-            [("fail", ("changing", str(number))) for number in range(MAX_LOOKS)],
+            [("fail", ("changing", str(number))) for number in range(MAX_ATTEMPTS)],
             "fail",
             id="it never comes to rest",
         ),
     ],
 )
-def test_looks(looks: list[tuple[str, tuple[str, str]]], expected: str) -> None:
+def test_attempts(attempts: list[tuple[str, tuple[str, str]]], expected: str) -> None:
     files = FakeFiles()
-    left = list(looks)
+    left = list(attempts)
 
-    def tell(state: str, sentence: str) -> None:
-        steps = {"consul": {"state": state, "sentence": sentence}}
+    def write_status(state: str, message: str) -> None:
+        steps = {"consul": {"state": state, "sentence": message}}
         files.write(paths.STATUS, json.dumps({"steps": steps}), 0o644)
 
-    def look() -> Any:
+    def diagnose() -> Any:
         outcome, step = left.pop(0)
-        tell(*step)
+        write_status(*step)
         return None, SimpleNamespace(outcome=outcome)
 
-    tell(*WRITING)
-    assert steady_look(look, files)[1].outcome == expected
+    write_status(*WRITING)
+    assert steady_look(diagnose, files)[1].outcome == expected
     assert left == []

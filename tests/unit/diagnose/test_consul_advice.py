@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.consul import CONFIG_DUE, alter, down, trio, with_trio
 from tests.unit.diagnose.test_diagnose import facts_of
@@ -14,7 +14,7 @@ from tests.unit.diagnose.test_diagnose import facts_of
 
 def advice(check: str, changes: dict[str, Any]) -> str:
     """All commands that one check prints."""
-    verdict = diagnose.diagnose(facts_of(Case("", check, "", changes)), only=[check])
+    verdict = run_checks.diagnose(facts_of(Case("", check, "", changes)), only=[check])
     [found] = [result.finding for result in verdict.results if result.check.id == check]
     assert found is not None
     return "\n".join(found.fix)
@@ -31,7 +31,7 @@ WAITS = "Consul's quorum: 1 of 3 servers are alive"
 
 
 @pytest.mark.parametrize(
-    ("alive", "sentence", "is_offered"),
+    ("alive", "message", "is_offered"),
     [
         pytest.param((1,), "", False, id="two-servers-are-off-and-the-agent-too"),
         pytest.param((1,), WAITS, False, id="two-servers-have-just-gone"),
@@ -39,11 +39,11 @@ WAITS = "Consul's quorum: 1 of 3 servers are alive"
         pytest.param((1,), f"{WAITS}; … nodeagent recover", True, id="for-a-quarter-of-an-hour"),
     ],
 )
-def test_to_recover_is_no_advice_for_the_first_look(
-    alive: tuple[int, ...], sentence: str, *, is_offered: bool
+def test_to_recover_is_no_advice_at_first(
+    alive: tuple[int, ...], message: str, *, is_offered: bool
 ) -> None:
-    code = "quorum-lost-for-good" if "recover" in sentence else ""
-    step = {"state": "waiting", "sentence": sentence, "fix": "", "code": code}
+    code = "quorum-lost-for-good" if "recover" in message else ""
+    step = {"state": "waiting", "sentence": message, "fix": "", "code": code}
     status = alter(steps__quorum=step, updated=NOW)
     found = advice("consul.quorum", with_trio(trio(*alive), status=status))
     assert ("nodeagent recover" in found) == is_offered

@@ -1,4 +1,4 @@
-"""`diagnose` tells a copied disk from a machine whose provider has renamed it."""
+"""`diagnose` distinguishes a copied disk from a machine whose provider has renamed it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.findings import Facts
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.units import with_
@@ -27,7 +27,7 @@ def facts_after(**changes: Any) -> Facts:
 
 
 def copies_reported(facts: Facts) -> list[str]:
-    verdict = diagnose.diagnose(facts, only=COPY_CHECKS)
+    verdict = run_checks.diagnose(facts, only=COPY_CHECKS)
     return [result.check.id for result in verdict.results if result.finding is not None]
 
 
@@ -49,7 +49,7 @@ def test_a_renamed_machine_is_no_copy(is_container: bool) -> None:
                 "net.cards": with_(address="10.10.6.99"),
                 "net.peers": with_(asked={"10.10.6.11": {"8301": "connected"}}),
             },
-            id="restored-beside-its-original",
+            id="restored-while-its-original-runs",
         ),
     ],
 )

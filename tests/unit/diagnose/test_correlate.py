@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import report, run_checks
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
 from nodeagent.diagnose.findings import Finding, Verdict
 from tests.unit.diagnose.cases import NOW, Case
@@ -14,12 +14,12 @@ from tests.unit.diagnose.cases.functional import (
     CLOSED,
     NO_NAMES,
     OVER_TLS,
-    aside,
     changed,
     container,
     failed,
     new_file,
     new_rule,
+    out_of_service,
 )
 from tests.unit.diagnose.cases.units import failed as failed_unit
 from tests.unit.diagnose.test_diagnose import facts_of
@@ -34,18 +34,18 @@ READ_ONLY = Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext
 
 
 def verdict_of(changes: dict[str, Any]) -> Verdict:
-    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
+    return run_checks.diagnose(facts_of(Case("", "", "", changes)))
 
 
 def first(changes: dict[str, Any]) -> Finding:
-    result = verdict_of(changes).first
+    result = verdict_of(changes).root_cause
     assert result is not None
     assert result.finding is not None
     return result.finding
 
 
 @pytest.mark.parametrize(
-    ("trouble", "others", "cause", "fix"),
+    ("fault", "others", "cause", "fix"),
     [
         (NO_NAMES, (SOURCE, OTHER_PORT, UPGRADE), OVER_TLS, "tls.conf && systemctl restart"),
         (
@@ -76,20 +76,20 @@ def first(changes: dict[str, Any]) -> Finding:
     ids=["of-its-topic", "names-its-port", "above-its-path", "noexec", "in-its-mount"],
 )
 def test_a_later_change_of_the_same_thing_goes_before_earlier_ones(
-    trouble: dict[str, Any], others: tuple[Difference, ...], cause: Difference, fix: str
+    fault: dict[str, Any], others: tuple[Difference, ...], cause: Difference, fix: str
 ) -> None:
-    finding = first(trouble | changed(*others, cause))
+    finding = first(fault | changed(*others, cause))
     assert cause.name in finding.evidence[0]
     assert fix in finding.fix[0]
     assert finding.confidence == "likely"
 
 
-def test_of_two_alike_the_one_nearest_to_when_it_was_well() -> None:
+def test_of_two_alike_the_one_nearest_to_the_baseline() -> None:
     later = new_file("/etc/systemd/resolved.conf.d/try.conf", "[Resolve]\n")
     assert "tls.conf" in first(NO_NAMES | changed(OVER_TLS, later)).fix[0]
 
 
-def test_what_cannot_have_caused_it_is_neither_named_nor_taken_back() -> None:
+def test_what_cannot_have_caused_it_is_neither_named_nor_reverted() -> None:
     lets_in = new_rule("INPUT -p tcp -m tcp --dport 8080 -j ACCEPT")
     finding = first(CLOSED | container() | changed(lets_in, SOURCE, UPGRADE))
     assert not [line for line in finding.evidence if line.startswith("changed")]
@@ -105,13 +105,13 @@ def test_a_file_that_a_unit_read_only_at_its_next_start() -> None:
     assert "--take-back /etc/containerd/config.toml && systemctl restart" in finding.fix[0]
 
 
-def test_a_change_that_only_can_have_ended_a_daemon_is_told_and_not_taken_back() -> None:
+def test_a_change_that_only_can_have_ended_a_daemon_is_reported_and_not_reverted() -> None:
     finding = first(failed_unit("containerd.service", "panic") | changed(OTHER_PORT))
     assert OTHER_PORT.name in finding.evidence[0]
     assert "iptables" not in " ".join(finding.fix)
 
 
-def test_all_that_a_finding_names_is_taken_back_and_files_first() -> None:
+def test_all_that_a_finding_names_is_reverted_and_files_first() -> None:
     gone = Difference("mount", "/srv", Item("/dev/b ext4 rw"), None)
     before = Item("644 0:0 0a", more="/dev/a / ext4\n/dev/b /srv ext4\n")
     fstab = Difference("file", "/etc/fstab", before, Item("644 0:0 0b", more="/dev/a / ext4\n"))
@@ -124,6 +124,15 @@ def test_a_route_that_was_replaced_is_deleted_before_the_old_one_is_added() -> N
     old, new = "default via 10.0.0.1", "default via 10.0.0.9"
     routes = (Difference("route", old, Item(), None), Difference("route", new, None, Item()))
     assert first(NO_NAMES | changed(*routes)).fix == (f"ip route del {new}", f"ip route add {old}")
+
+
+def test_a_change_is_matched_by_its_data_and_not_by_its_wording() -> None:
+    facts = CLOSED | container() | changed(OTHER_PORT, THIS_PORT)
+    fix = first(facts).fix
+    for change in facts["changes"]["since"]:
+        change["sentence"] = f"any wording about {change['name']}"
+    assert first(facts).fix == fix
+    assert "8080" in fix[0]
 
 
 def test_one_change_is_one_finding() -> None:
@@ -165,8 +174,8 @@ def test_what_is_under_way_is_waited_for(changes: dict[str, Any]) -> None:
     assert verdict_of(changes).outcome == "converging"
 
 
-def test_what_is_set_aside_on_purpose_is_ok_and_said() -> None:
-    verdict = verdict_of(aside("node", "server2", "drain", is_new=False))
-    text = diagnose.text(verdict, 200, 0.5, is_all=False, paint=diagnose.Paint(is_on=False))
+def test_what_is_drained_on_purpose_is_ok_and_reported() -> None:
+    verdict = verdict_of(out_of_service("node", "server2", "drain", is_new=False))
+    text = report.as_text(verdict, 200, 0.5, is_all=False, paint=report.Paint(is_on=False))
     assert text.startswith("OK ")
     assert "node server2 gets no tasks: it is drained in the Swarm since 20" in text

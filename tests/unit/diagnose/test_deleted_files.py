@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.facts.host import DELETED, DeletedFile
 from nodeagent.machine.adapters.probes import LocalProbes
@@ -43,7 +43,7 @@ def follow_advice(file: DeletedFile) -> None:
     changes = deleted(
         descriptor=file["descriptor"], inode=file["inode"], is_log=file["is_log"], pid=file["pid"]
     )
-    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).first
+    first = run_checks.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     subprocess.run(["sh", "-c", "\n".join(first.finding.fix)], check=False, capture_output=True)
@@ -79,7 +79,7 @@ def test_a_file_with_another_name_is_neither_blamed_nor_emptied(tmp_path: Path) 
         assert seen(other) == []
 
 
-def test_nothing_is_looked_for_while_there_is_space() -> None:
+def test_nothing_is_searched_for_while_there_is_space() -> None:
     class Unsearched(FakeProbes):
         def glob(self, pattern: str) -> tuple[str, ...]:
             raise AssertionError(pattern)

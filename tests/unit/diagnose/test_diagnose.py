@@ -15,7 +15,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import report, run_checks
 from nodeagent.diagnose.checks import CHECKS, SOURCES, log_patterns
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
@@ -70,17 +70,17 @@ def facts_of(case: Case) -> Facts:
 def judged(case: Case) -> tuple[Facts, Verdict]:
     """Return the facts of a case and the verdict on them, which tests share and must not change."""
     facts = facts_of(case)
-    return facts, diagnose.diagnose(facts)
+    return facts, run_checks.diagnose(facts)
 
 
 @pytest.mark.parametrize("role", ["server", "worker", "classic"])
-def test_a_healthy_node_has_nothing_to_be_said(role: str) -> None:
-    verdict = diagnose.diagnose(healthy(role))
-    assert verdict.first is None, diagnose.message(verdict)
+def test_a_healthy_node_has_no_findings(role: str) -> None:
+    verdict = run_checks.diagnose(healthy(role))
+    assert verdict.root_cause is None, report.headline(verdict)
     assert verdict.outcome == "ok", [each for each in verdict.results if each.status == "unknown"]
 
 
-def test_a_paused_node_is_told_to_be_paused_and_not_blamed() -> None:
+def test_a_paused_node_is_reported_as_paused_and_not_blamed() -> None:
     facts = healthy("server")
     said = "paused since 2026-12-17 16:24:32 UTC by root; nothing is due: manager in Swarm 6jvs"
     services = dict(facts["consul.led"]["services"])
@@ -88,7 +88,7 @@ def test_a_paused_node_is_told_to_be_paused_and_not_blamed() -> None:
         services[name] = {**services[name], "status": "critical", "output": said}
     facts.sources["consul.led"] = {**facts["consul.led"], "services": services}
     facts.sources["status"] = {**facts["status"], "state": "paused", "paused": said}
-    verdict = diagnose.diagnose(facts)
+    verdict = run_checks.diagnose(facts)
     assert verdict.outcome == "ok"
     [paused] = [each for each in verdict.results if each.check.id == "ag.paused"]
     assert paused.status == "info"
@@ -98,21 +98,21 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
     facts = healthy("server")
     for node in facts["swarm.nodes"]:
         node["availability"] = "drain"
-    assert diagnose.diagnose(facts).outcome == "warn"
-    sentence = "this node's tasks to move to others, before it is updated"
-    facts.sources["steps"] = [step("updates", "waiting", sentence)]
-    assert diagnose.diagnose(facts).outcome == "ok"
+    assert run_checks.diagnose(facts).outcome == "warn"
+    message = "this node's tasks to move to others, before it is updated"
+    facts.sources["steps"] = [step("updates", "waiting", message)]
+    assert run_checks.diagnose(facts).outcome == "ok"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 def test_the_first_finding_is_the_cause(case: Case) -> None:
     _, verdict = judged(case)
     found = [each for each in verdict.results if each.finding and each.check.id == case.check]
-    assert found, diagnose.message(verdict)
-    assert any(case.words in each.finding.cause for each in found if each.finding), found
+    assert found, report.headline(verdict)
+    assert any(case.cause_text in each.finding.cause for each in found if each.finding), found
     if found[0].status not in ("info", "converging"):
-        assert verdict.first is not None
-        assert verdict.first.check.id == case.check, diagnose.message(verdict)
+        assert verdict.root_cause is not None
+        assert verdict.root_cause.check.id == case.check, report.headline(verdict)
 
 
 @pytest.mark.parametrize(
@@ -120,18 +120,18 @@ def test_the_first_finding_is_the_cause(case: Case) -> None:
 )
 def test_a_single_check_is_not_ok_without_what_it_requires(check: str) -> None:
     [case] = [each for each in ALL if each.name == "refused" and each.check == "consul.http"]
-    verdict = diagnose.diagnose(facts_of(case), only=[check])
+    verdict = run_checks.diagnose(facts_of(case), only=[check])
     assert [result.status for result in verdict.results] == ["fail", "skipped"]
     assert verdict.results[1].reason == "consul.http"
-    well = diagnose.diagnose(healthy("server"), only=[check])
-    assert [result.check.id for result in well.results] == [check]
+    on_healthy_node = run_checks.diagnose(healthy("server"), only=[check])
+    assert [result.check.id for result in on_healthy_node.results] == [check]
 
 
 def test_what_an_engine_has_started_with_is_not_called_impossible() -> None:
     for written, outcome in ((1.0, "ok"), (4e9, "fail")):
         odd = {"log-driver": "syslogs"}
         facts = facts_of(Case("", "", "", {"engine.file": plus(options=odd, mtime_s=written)}))
-        assert diagnose.diagnose(facts, only=["eng.cfg.logopts"]).outcome == outcome
+        assert run_checks.diagnose(facts, only=["eng.cfg.logopts"]).outcome == outcome
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_the_named_command_lets_a_module_be_loaded_again(line: str, tmp_path: Pa
     file.write_text(f"{line}\ninstall other /bin/false\n")
     refused = {"vxlan": [str(file), line.strip()]}
     facts = facts_of(Case("", "", "", {"host.kernel": modules("vxlan", refused=refused)}))
-    first = diagnose.diagnose(facts, only=["host.kernel.modules"]).first
+    first = run_checks.diagnose(facts, only=["host.kernel.modules"]).root_cause
     assert first is not None
     assert first.finding is not None
     subprocess.run(["sh", "-c", first.finding.fix[0]], check=True)
@@ -152,7 +152,7 @@ def test_the_named_command_lets_a_module_be_loaded_again(line: str, tmp_path: Pa
 @pytest.mark.parametrize(("role", "first"), [("server", "systemctl stop"), ("classic", "IDS=")])
 def test_containers_that_outlive_the_engine_are_stopped_before_it(role: str, first: str) -> None:
     facts = facts_of(Case("", "", "", {"engine.ports": {"8080/tcp": 90}}, role))
-    found = diagnose.diagnose(facts, only=["eng.ports"]).first
+    found = run_checks.diagnose(facts, only=["eng.ports"]).root_cause
     assert found is not None
     assert found.finding is not None
     assert found.finding.fix[0].startswith(first)
@@ -168,7 +168,7 @@ def test_an_engine_that_was_reloaded_has_read_its_file(reloaded_s: float, outcom
         "units": unit("docker.service", StateChangeTimestampMonotonic=at),
     }
     facts = facts_of(Case("", "", "", changes))
-    assert diagnose.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
+    assert run_checks.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
 
 
 def test_options_that_newer_engines_have() -> None:
@@ -176,7 +176,7 @@ def test_options_that_newer_engines_have() -> None:
     for version, outcome in (("29.2.0", "ok"), ("29.1.0", "fail"), ("28.5.1", "fail")):
         new["engine.program"] = plus(version=version)
         facts = facts_of(Case("", "", "", new))
-        assert diagnose.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
+        assert run_checks.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
 
 
 @pytest.mark.parametrize(
@@ -190,7 +190,7 @@ def test_options_that_the_engine_takes_are_not_blamed_for_its_end(options: dict[
         "engine.program": plus(version="30.1.0", refusal=""),
         "engine.file": fresh(**options),
     }
-    results = diagnose.diagnose(facts_of(Case("", "", "", died)), only=["eng.cfg.*"]).results
+    results = run_checks.diagnose(facts_of(Case("", "", "", died)), only=["eng.cfg.*"]).results
     assert [each.check.id for each in results if each.status == "fail"] == []
 
 
@@ -204,7 +204,7 @@ def test_options_that_the_engine_takes_are_not_blamed_for_its_end(options: dict[
     ],
     ids=["its-own-drivers", "containerds-store", "by-the-feature", "what-is-there-would-be-hidden"],
 )
-def test_the_way_back_to_older_images_is_one_with_which_the_engine_starts(
+def test_the_engine_starts_after_the_fix_that_shows_its_older_images(
     driver: str, features: dict[str, bool], held: int, advice: str
 ) -> None:
     changes = {
@@ -212,7 +212,9 @@ def test_the_way_back_to_older_images_is_one_with_which_the_engine_starts(
         "engine.root": plus(images={"overlay2": 3}),
         "engine.file": options(features=features),
     }
-    found = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["eng.storage"]).first
+    found = run_checks.diagnose(
+        facts_of(Case("", "", "", changes)), only=["eng.storage"]
+    ).root_cause
     assert found is not None
     assert found.finding is not None
     assert advice in "\n".join(found.finding.fix)
@@ -223,7 +225,7 @@ def test_the_way_back_to_older_images_is_one_with_which_the_engine_starts(
 def test_an_engine_with_nftables_needs_no_chains_in_iptables(backend: str) -> None:
     changes = {"engine.info": plus(firewall=backend), "engine.firewall": NO_RULES}
     facts = facts_of(Case("", "", "", changes))
-    assert diagnose.diagnose(facts, only=["eng.iptables"]).outcome == "ok"
+    assert run_checks.diagnose(facts, only=["eng.iptables"]).outcome == "ok"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
@@ -231,7 +233,7 @@ def test_findings_explain_checks_that_there_are(case: Case) -> None:
     _, verdict = judged(case)
     for result in verdict.results:
         for name in result.finding.explains if result.finding else ():
-            assert diagnose.named(name), name
+            assert run_checks.find_checks(name), name
 
 
 @pytest.mark.parametrize(
@@ -245,8 +247,22 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
     changes: dict[str, Any], cause: str
 ) -> None:
     waits = stuck("waiting", state="waiting", sentence="Consul's quorum: 1 of 3 servers are alive")
-    verdict = diagnose.diagnose(facts_of(Case("", "", "", {**changes, **waits})))
+    verdict = run_checks.diagnose(facts_of(Case("", "", "", {**changes, **waits})))
     assert [each.check.id for each in verdict.results if each.status == "fail"] == [cause]
+
+
+@pytest.mark.parametrize(
+    ("spec", "fix"),
+    [
+        ({"problem": "any wording", "is_missing": True}, "nodeagent install "),
+        ({"problem": "consul.archive is not there"}, "nodeagent validate "),
+    ],
+    ids=["missing", "invalid"],
+)
+def test_only_a_missing_spec_is_to_be_installed(spec: dict[str, Any], fix: str) -> None:
+    [result] = run_checks.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
+    assert result.finding is not None
+    assert result.finding.fix[0].startswith(fix)
 
 
 def test_every_check_has_a_case_that_fails_it() -> None:
@@ -255,15 +271,15 @@ def test_every_check_has_a_case_that_fails_it() -> None:
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.id)
-def test_every_check_has_a_page_and_a_place(check: Check) -> None:
-    page = diagnose.explain(check)
+def test_every_check_has_a_page_and_a_layer(check: Check) -> None:
+    page = report.check_page(check)
     heading, _, text = page.partition("\n\n")
     assert heading == f"# {check.id}"
     assert 10 <= len(text.split()) <= 100, "a paragraph or two beyond what the finding says"
     assert max(len(line) for line in page.splitlines()) <= 100
     assert check.layer in LAYERS
     assert re.fullmatch(r"[a-z]+(\.[a-z0-9]+)+", check.id)
-    assert len(check.about) <= 60
+    assert len(check.description) <= 60
 
 
 def test_the_committed_list_of_checks_is_current() -> None:
@@ -287,43 +303,43 @@ def test_no_check_crashes_on_any_single_fact_that_is_missing_or_null() -> None:
         facts = healthy(role)
         for source in facts:
             others = {name: value for name, value in facts.sources.items() if name != source}
-            verdict = diagnose.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
+            verdict = run_checks.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
             assert [each for each in verdict.results if each.status == "crash"] == [], source
             empty: object
             for empty in (None, {}, []):
-                diagnose.diagnose(Facts({**others, source: empty}, facts.unknown))
+                run_checks.diagnose(Facts({**others, source: empty}, facts.unknown))
 
 
 @pytest.fixture(scope="module")
-def valid_rows() -> set[str]:
+def valid_entries() -> set[str]:
     """The entries of `checks` that have been validated: most are the same in all cases."""
     return set()
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
-def test_json_is_as_its_schema_says(case: Case, valid_rows: set[str]) -> None:
+def test_json_is_as_its_schema_says(case: Case, valid_entries: set[str]) -> None:
     facts, verdict = judged(case)
-    said = json.loads(json.dumps(diagnose.as_json(verdict, facts, 0.1)))
-    said["checks"] = [row for row in said["checks"] if repr(row) not in valid_rows]
+    said = json.loads(json.dumps(report.as_json(verdict, facts, 0.1)))
+    said["checks"] = [entry for entry in said["checks"] if repr(entry) not in valid_entries]
     jsonschema.Draft202012Validator(SCHEMA).validate(said)
-    valid_rows.update(map(repr, said["checks"]))
+    valid_entries.update(map(repr, said["checks"]))
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 @pytest.mark.parametrize("is_all", [False, True])
 def test_text_fits_a_terminal(case: Case, is_all: bool) -> None:
     """But for commands, which are to be copied whole, and names that cannot be folded."""
-    plain = diagnose.Paint(is_on=False)
+    plain = report.Paint(is_on=False)
     _, verdict = judged(case)
-    said = diagnose.text(verdict, 80, 0.1, is_all=is_all, paint=plain).splitlines()
+    said = report.as_text(verdict, 80, 0.1, is_all=is_all, paint=plain).splitlines()
     wide = [line for line in said if len(line) > 80 and " fix:" not in line]
     assert [line for line in wide if max(map(len, line.split())) < 40] == []
-    assert said[0].startswith(diagnose.WORDS[verdict.outcome])
+    assert said[0].startswith(report.OUTCOME_LABELS[verdict.outcome])
     assert said[-1] == f"{len(verdict.results)} checks in 0.1 s"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
-def test_commands_lose_no_data_and_sentences_are_short(case: Case) -> None:
+def test_commands_lose_no_data_and_causes_are_short(case: Case) -> None:
     _, verdict = judged(case)
     for result in verdict.results:
         if result.finding is not None:
@@ -357,8 +373,8 @@ def test_what_is_skipped_or_explained_stays_in_the_report() -> None:
         ("explained", "a.down"),
         ("fail", ""),
     ]
-    assert verdict.first is not None
-    assert verdict.first.check is down
+    assert verdict.root_cause is not None
+    assert verdict.root_cause.check is down
 
 
 def test_of_two_that_explain_each_other_the_exact_one_is_the_cause() -> None:
@@ -384,8 +400,8 @@ def test_a_crash_is_a_finding_and_hides_nothing() -> None:
     wrong = Check("b.wrong", "unit", "", yields(Finding(cause="wrong")))
     verdict = verdict_of(broken, wrong)
     assert [each.status for each in verdict.results] == ["crash", "fail"]
-    assert verdict.first is not None
-    assert verdict.first.check is wrong
+    assert verdict.root_cause is not None
+    assert verdict.root_cause.check is wrong
     assert verdict_of(broken).outcome == "fail"
 
 
@@ -396,23 +412,23 @@ def test_what_cannot_be_seen_is_unknown() -> None:
     verdict = verdict_of(Check("a.needs", "host", "", needs))
     assert [each.status for each in verdict.results] == ["unknown"]
     assert verdict.outcome == "incomplete"
-    with pytest.raises(NotKnownError, match="was not looked at"):
+    with pytest.raises(NotKnownError, match="was not collected"):
         Facts({}, {})["absent"]
 
 
-def test_a_node_on_its_way_up_is_not_blamed_for_what_settles() -> None:
-    late = Check("a.late", "consul", "", yields(Finding(cause="no leader")), settles=True)
+def test_a_node_that_is_coming_up_may_fail_a_post_startup_check() -> None:
+    late = Check("a.late", "consul", "", yields(Finding(cause="no leader")), is_post_startup=True)
     full = Check("b.full", "host", "", yields(Finding(cause="full")))
     coming = {"progress": {"is_coming_up": True, "waits_for": "a leader"}}
     assert verdict_of(late, **coming).outcome == "converging"
-    assert diagnose.message(verdict_of(late, **coming)) == "CONVERGING: waits for a leader"
+    assert report.headline(verdict_of(late, **coming)) == "CONVERGING: waits for a leader"
     assert verdict_of(late, full, **coming).outcome == "fail"
 
 
-def test_nobody_misses_what_the_agent_of_a_new_node_has_yet_to_do() -> None:
+def test_pending_work_of_a_new_nodes_agent_is_no_failure() -> None:
     no_config = Check("a.config", "consul", "", yields(Finding(cause="no consul.json")))
     full = Check("b.full", "host", "", yields(Finding(cause="full")))
-    masked = Check("c.masked", "unit", "", yields(Finding(cause="masked", lasts=True)))
+    masked = Check("c.masked", "unit", "", yields(Finding(cause="masked", is_persistent=True)))
     coming = {"is_coming_up": True, "waits_for": "the agent"}
     agent = {paths.AGENT_UNIT: {"ActiveState": "active"}}
 
@@ -426,10 +442,10 @@ def test_nobody_misses_what_the_agent_of_a_new_node_has_yet_to_do() -> None:
     assert outcome(no_config, "blocked") == "fail"
     assert outcome(no_config, "due", is_coming_up=False) == "fail"
     assert outcome(full, "due") == "fail", "no step of the agent's comes before it"
-    assert outcome(masked, "due") == "fail", "it does not pass"
+    assert outcome(masked, "due") == "fail", "it is persistent"
 
 
-def test_what_the_agent_mends_in_its_next_round_is_no_failure_yet() -> None:
+def test_what_the_agent_repairs_in_its_next_round_is_no_failure_yet() -> None:
     """By its status all was done. Containers ask a server that is gone with a file of systemd's."""
     silent = Check("a.dns", "engine", "", yields(Finding(cause="no answer")))
     full = Check("b.full", "host", "", yields(Finding(cause="full")))
@@ -459,7 +475,7 @@ def test_an_engines_old_pid_file_is_removed_where_its_number_is_another_programs
     def is_left(*program: str) -> bool:
         with subprocess.Popen(program, stdin=subprocess.PIPE) as process:
             file.write_text(str(process.pid))
-            for command in log_patterns.remedy(refusal, ""):
+            for command in log_patterns.remedy_commands(refusal, ""):
                 subprocess.run(["sh", "-c", command], check=False)
             process.communicate()
         return file.exists()
@@ -480,7 +496,7 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
         return units | {paths.ENGINE_UNIT: units[paths.ENGINE_UNIT] | state}
 
     changes = {"units": failed, "units.logs": {paths.ENGINE_UNIT: [line]}}
-    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).first
+    first = run_checks.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     assert first.check.id == "unit.docker"
@@ -489,14 +505,14 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
 
 
 def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
-    """What it had died of before has been mended."""
+    """What it had died of before has been fixed."""
     keyring = 'Error starting agent: error="Failed to configure keyring: invalid character"'
     certificate = "Error loading TLS configuration: failed to find any PEM data in certificate"
     consul = down(f"==> {certificate}")
     log = consul["consul.log"]
     entries = [{**log["entries"][0], "text": keyring, "at": log["last"] - 40}, *log["entries"]]
     changes = {**consul, "consul.log": {**log, "entries": entries}}
-    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).first
+    first = run_checks.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     assert "PEM" in first.finding.cause, first.finding
@@ -506,7 +522,7 @@ def test_a_machine_that_was_renamed_is_no_failed_member() -> None:
     def is_blamed(address: str) -> bool:
         other = {**member(1, "failed"), "name": "other", "address": address}
         changes = {"consul.agent": lambda old: {**old, "members": [*old["members"], other]}}
-        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.members"])
+        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.members"])
         return results.outcome != "ok"
 
     agent = facts_of(Case("", "", "", {}))["consul.agent"]
@@ -516,14 +532,14 @@ def test_a_machine_that_was_renamed_is_no_failed_member() -> None:
 
 
 def test_what_kept_consul_from_starting_is_over_when_it_was_started_anew() -> None:
-    """It does not answer yet, and says nothing: the last trouble is the one before."""
+    """It does not answer yet, and says nothing: the last error is the one before."""
     keyring = 'Error starting agent: error="Failed to configure keyring: invalid character"'
     consul = down(f"==> {keyring}", status="running")
     log = {**consul["consul.log"], "is_up": True}
 
     def is_blamed(**status: int) -> bool:
         changes = {**consul, "consul.log": log, "consul.status": alter(**status)}
-        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
+        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
         return results.outcome == "fail"
 
     assert is_blamed(restarts=3, age_s=1)
@@ -536,7 +552,7 @@ def test_a_unit_that_systemd_is_about_to_start_is_not_blamed() -> None:
     def outcome(**changes: str) -> str:
         state = unit(paths.ENGINE_UNIT, StateChangeTimestampMonotonic="9999000000", **changes)
         found = {"units": state, "units.logs": {paths.ENGINE_UNIT: []}, "clock": at_10_000_s}
-        return diagnose.diagnose(facts_of(Case("", "", "", found)), only=["unit.docker"]).outcome
+        return run_checks.diagnose(facts_of(Case("", "", "", found)), only=["unit.docker"]).outcome
 
     def at_10_000_s(clock: dict[str, Any]) -> dict[str, Any]:
         return {**clock, "uptime_s": 10_000.0}
@@ -553,7 +569,7 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
 
     def outcome(*steps: dict[str, str], **agent: bool) -> str:
         changes = {**missing, "steps": list(steps), "agent": lambda facts: {**facts, **agent}}
-        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.config"])
+        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.config"])
         return results.outcome
 
     assert outcome(to_come) == "converging"
@@ -565,17 +581,17 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
     # Nor has systemd answered, so that nothing is known of the agent but that the boot is young.
     boot = {"progress": {"is_coming_up": True, "waits_for": "systemd"}, "units": GONE}
     busy = facts_of(Case("", "", "", {**missing, **boot, "steps": [late]}))
-    assert diagnose.diagnose(busy, only=["consul.config"]).outcome == "converging"
+    assert run_checks.diagnose(busy, only=["consul.config"]).outcome == "converging"
 
 
 @pytest.mark.parametrize(("name", "outcome"), [("room", "ok"), ("services", "converging")])
 def test_a_new_image_is_nothing_to_wait_for(name: str, outcome: str) -> None:
     due = {"name": name, "state": "due", "sentence": "note something", "fix": ""}
     case = Case("", "", "", {"steps": [due]})
-    assert diagnose.diagnose(facts_of(case)).outcome == outcome
+    assert run_checks.diagnose(facts_of(case)).outcome == outcome
 
 
-def test_a_port_that_answers_again_is_not_blamed_by_an_old_look_of_consuls() -> None:
+def test_a_port_that_answers_again_is_not_blamed_by_an_old_health_check_of_consuls() -> None:
     refused = "dial tcp 10.10.0.11:2377: connect: connection refused"
     critical = {"nodeagent:swarm-manager": {"status": "critical", "output": refused}}
     listener = {
@@ -592,19 +608,21 @@ def test_a_port_that_answers_again_is_not_blamed_by_an_old_look_of_consuls() -> 
             "consul.led": alter(services=lambda old: {**old, **critical}),
             "net.ports": list(listeners),
         }
-        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
+        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
         return [result.finding.cause for result in results.results if result.finding]
 
     assert causes(listener) == []
     assert "swarm-manager of this node is critical in Consul" in causes()[0]
 
 
-def test_what_consul_said_before_it_was_mended_is_over() -> None:
+def test_what_consul_said_before_it_was_repaired_is_over() -> None:
     said = log("agent: failed to configure keyring: unexpected end of JSON input", ago_s=30)
 
     def outcome(age_s: int) -> str:
         changes = {**said, "consul.status": alter(age_s=age_s)}
-        return diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"]).outcome
+        return run_checks.diagnose(
+            facts_of(Case("", "", "", changes)), only=["consul.disk"]
+        ).outcome
 
     assert outcome(age_s=40) == "fail"
     assert outcome(age_s=20) == "ok"
@@ -612,7 +630,7 @@ def test_what_consul_said_before_it_was_mended_is_over() -> None:
 
 def test_restarts_of_consul_are_no_elections_that_somebody_called() -> None:
     changes = {"consul.log": alter(entries=[elections(ELECTION)])}
-    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert verdict.outcome == "ok"
 
 
@@ -632,11 +650,11 @@ def test_repeated_requests_for_votes_are_blamed_only_while_they_last(
     entry = elections(f"{ELECTION}10.10.0.12:8300")
     entry["times"] = [NOW - age_s for age_s in ages_s]
     changes = {"consul.log": alter(entries=[entry])}
-    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert (verdict.outcome != "ok") == is_blamed
 
 
-def test_every_step_has_its_place_in_the_order_of_blame() -> None:
+def test_every_step_has_a_layer() -> None:
     assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave_cluster.ROLE_STEP)}
     assert set(STEP_LAYERS.values()) <= set(LAYERS)
 
@@ -645,7 +663,7 @@ def test_every_step_has_its_place_in_the_order_of_blame() -> None:
 def test_a_consul_that_is_restarted_may_refuse_for_a_moment(age_s: float, outcome: str) -> None:
     agent = {"http": "refused", "listener": {}, "unit_age_s": age_s}
     facts = facts_of(Case("", "", "", {"consul.agent": agent, "consul.led": {}}))
-    assert diagnose.diagnose(facts).outcome == outcome
+    assert run_checks.diagnose(facts).outcome == outcome
 
 
 @pytest.mark.parametrize(("others", "outcome"), [((), "converging"), (("failed",) * 2, "fail")])
@@ -655,7 +673,7 @@ def test_a_server_that_has_just_started_has_met_nobody_yet(
     members = [member(number, status) for number, status in enumerate(("alive", *others), 1)]
     changes = trio(1)
     changes["consul.agent"] |= {"members": members, "unit_age_s": 0.3}
-    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
+    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
     assert verdict.outcome == outcome
 
 
@@ -664,16 +682,20 @@ def test_a_token_is_not_blamed_for_a_time_without_servers(ago_s: float, outcome:
     changes = log("agent: Coordinate update blocked by ACLs: accessorID=")
     gone = log('agent.client: RPC failed to server: error="No cluster leader"', ago_s=ago_s)
     changes["consul.log"]["entries"][:0] = gone["consul.log"]["entries"]
-    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes, "server")), only=["consul.acl"])
+    verdict = run_checks.diagnose(
+        facts_of(Case("", "", "", changes, "server")), only=["consul.acl"]
+    )
     assert verdict.outcome == outcome
 
 
-def test_what_may_pass_is_the_cause_of_a_failure_that_follows_from_it() -> None:
-    passing = Finding(cause="another's file", may_pass=True, explains=("b.*",))
-    file = Check("a.file", "consul", "", yields(passing))
+def test_a_transient_fault_is_the_cause_of_a_failure_that_follows_from_it() -> None:
+    transient = Finding(cause="another's file", is_transient=True, explains=("b.*",))
+    file = Check("a.file", "consul", "", yields(transient))
     down = Check("b.down", "consul", "", yields(Finding(cause="does not start")))
     assert verdict_of(file).outcome == "converging"
-    assert diagnose.message(verdict_of(file, down)) == "BROKEN a.file: another's file"
+    waiting = "CONVERGING: waits for a transient fault to end: another's file"
+    assert report.headline(verdict_of(file)) == waiting
+    assert report.headline(verdict_of(file, down)) == "BROKEN a.file: another's file"
 
 
 @pytest.mark.parametrize(("engine", "outcome"), [("activating", "converging"), ("active", "warn")])
@@ -683,7 +705,7 @@ def test_consul_may_miss_the_port_of_an_engine_that_starts(engine: str, outcome:
         "consul.led": alter(services={"nodeagent:swarm-manager": refused}),
         "units": unit(paths.ENGINE_UNIT, ActiveState=engine),
     }
-    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
+    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
     assert verdict.outcome == outcome
 
 
@@ -702,6 +724,6 @@ def test_the_changes_are_waited_for_where_only_they_name_the_cause(
         answers.append(decide(facts))
         return facts
 
-    monkeypatch.setattr(diagnose, "collect", collect)
-    diagnose.look(Context(FakeProbes()))
+    monkeypatch.setattr(run_checks, "collect", collect)
+    run_checks.collect_facts(Context(FakeProbes()))
     assert answers == [is_enough]

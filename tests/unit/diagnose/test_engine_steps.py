@@ -1,4 +1,4 @@
-"""Checks that show what the steps `port` and `engine` say, in these steps' own words."""
+"""Checks that show what the steps `port` and `engine` say, with these steps' own messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.cycle import run_cycle
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.findings import Verdict
 from nodeagent.machine.model import Word
 from nodeagent.steps.classic import engine_port
@@ -27,15 +27,15 @@ def verdict_of(machine: Machine, **changes: Any) -> Verdict:
     cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="for a test")
     steps = [result.as_json() for result in cycle.results]
     changes = {"steps": steps, "agent": plus(is_paused=True), **changes}
-    return diagnose.diagnose(facts_of(Case("", "", "", changes, "classic")))
+    return run_checks.diagnose(facts_of(Case("", "", "", changes, "classic")))
 
 
-def assert_named(verdict: Verdict, check: str, words: str) -> None:
-    first = verdict.first
+def assert_named(verdict: Verdict, check: str, text: str) -> None:
+    first = verdict.root_cause
     assert first is not None
     assert first.finding is not None
     assert first.check.id == check, first
-    assert words in " ".join((first.finding.cause, *first.finding.evidence))
+    assert text in " ".join((first.finding.cause, *first.finding.evidence))
 
 
 def edit_options(machine: Machine, more: dict[str, Any]) -> None:
@@ -111,10 +111,10 @@ def test_tls_that_was_switched_off_is_named() -> None:
     "log_opts", [{}, {"fluentd-address": "127.0.0.1:24224"}], ids=["plain", "with-options"]
 )
 def test_a_log_driver_of_the_owners_is_no_fault_of_the_options(log_opts: dict[str, str]) -> None:
-    """The Engine was restarted with it. Whether containers start with it is another question."""
+    """The Engine was restarted with it. Whether containers start with it is another matter."""
     machine = settled()
     owners = {"log-driver": "fluentd", "log-opts": log_opts}
     edit_options(machine, owners)
     running = options(log_driver="fluentd")
     verdict = verdict_of(machine, **{"engine.file": options(**owners), "engine.info": running})
-    assert verdict.first is None, verdict.first
+    assert verdict.root_cause is None, verdict.root_cause

@@ -20,17 +20,17 @@ import pytest
 
 import nodeagent
 from nodeagent import paths
-from nodeagent.diagnose import diagnose, safe_advice
+from nodeagent.diagnose import run_checks, safe_advice
 from nodeagent.diagnose.checks import engine_common
-from nodeagent.diagnose.findings import Facts, Finding, Verdict
+from nodeagent.diagnose.findings import Check, Facts, Finding, Result, Verdict
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
-from tests.unit.diagnose.cases.host import at, told_mtu
+from tests.unit.diagnose.cases.host import at, underlay_mtu_option
 from tests.unit.diagnose.cases.units import STOPPED, unit
 from tests.unit.diagnose.test_diagnose import ALL, facts_of, judged
 
-# What only looks, or shows what it would do.
-LOOKS = re.compile(
+# What only reads, or shows what it would do.
+READ_ONLY = re.compile(
     r"(cat|cloud-id|date|df|dig|dmesg|du|findmnt|getent|grep|less|ls|ps|sha256sum|sort|ss|tail|top"
     r"|systemd-cgtop|apt-cache policy|apt-get update|cloud-init (schema|status)"
     r"|docker( -H \S+)? (inspect|logs|(network|node|service) (inspect|ls|ps)|ps)|hostnamectl$"
@@ -53,11 +53,11 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"echo \{\} >|echo nameserver ", "writes into a file that is empty, or adds a line"),
     (r"sed -i", "changes what it has changed before no more"),
     (r"ln -sf \S+ /etc/resolv.conf", "replaces a link that leads nowhere"),
-    (r"rm \S+/docker.pid$", "after a look that no Engine has this number"),
+    (r"rm \S+/docker.pid$", "after checking that no Engine has this number"),
     (r"(chmod|chown) ", "gives to root what is root's"),
     (r"mount ", "where it fails, nothing has changed"),
     (r"kill -CONT ", "to a program that runs it means nothing"),
-    (r"kill \d+$", "after a look that the number is still this program's"),
+    (r"kill \d+$", "after checking that the number is still this program's"),
     (r"systemctl (start|reset-failed|enable|unmask|thaw|daemon-reload)\b", "stops nothing"),
     (r"systemctl (stop|restart) .*docker\.", "see the test of a running Engine"),
     (r"systemctl restart containerd", "its containers run on, and the Engine finds it again"),
@@ -87,10 +87,8 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"(ufw allow|firewall-cmd (--permanent )?--zone=trusted --add-source=)", "lets more in"),
     (r"(apt-get install|dpkg --configure -a)", "packages that are there already, made whole"),
 )
-# Advice in words, for what no command of this machine does.
-SENTENCE = re.compile(
-    r"have the provider's firewall|on \S+: nodeagent|edit join in|restore \S+ from"
-)
+# Advice in prose, for what no command of this machine does.
+PROSE = re.compile(r"have the provider's firewall|on \S+: nodeagent|edit join in|restore \S+ from")
 OPERATORS = {"&&", "||", ";", "|", "{", "}"}
 
 
@@ -118,7 +116,7 @@ def given() -> list[Advice]:
 
 def commands_in(line: str) -> list[str]:
     """Return the simple commands of a line of shell, without quotes and comments."""
-    if SENTENCE.match(line):
+    if PROSE.match(line):
         return []
     lexer = shlex.shlex(line, posix=True, punctuation_chars=";|&")
     lexer.whitespace_split = True
@@ -132,7 +130,7 @@ def commands_in(line: str) -> list[str]:
 
 
 def is_known(command: str) -> bool:
-    if LOOKS.match(command):
+    if READ_ONLY.match(command):
         return True
     return any(re.match(pattern, command) for pattern, _ in HARMLESS)
 
@@ -144,16 +142,16 @@ def test_every_command_has_a_reason_why_it_does_no_harm(given: list[Advice]) -> 
             for command in commands_in(line):
                 if not is_known(command):
                     unknown.add((each.check, command))
-    assert unknown == set(), "mend the advice, or give the reason in HARMLESS"
+    assert unknown == set(), "fix the advice, or give the reason in HARMLESS"
 
 
 def is_engine_up(facts: Facts) -> bool:
-    engine = facts.maybe("units").get(paths.ENGINE_UNIT, {})
+    engine = facts.known_object("units").get(paths.ENGINE_UNIT, {})
     return bool(engine.get("ActiveState") == "active")
 
 
 def test_a_running_engine_is_restarted_only_when_the_cause_is_gone(given: list[Advice]) -> None:
-    """What mends the cause and may fail is joined to the restart by `&&`, or comes after a stop.
+    """What removes the cause and may fail is joined to the restart by `&&`, or comes after a stop.
 
     An editor may be left without a change. So nothing follows it: eng.cfg.drift asks for the
     restart once the file is right.
@@ -162,12 +160,12 @@ def test_a_running_engine_is_restarted_only_when_the_cause_is_gone(given: list[A
     for each in given:
         if not is_engine_up(each.facts):
             continue
-        mended = ""
+        last_change = ""
         for line in each.finding.fix:
-            if re.match(r"systemctl restart .*docker\.service", line) and mended:
-                wrong.append((each.check, mended, line))
-            if not LOOKS.match(line) and line != "systemctl daemon-reload":
-                mended = line
+            if re.match(r"systemctl restart .*docker\.service", line) and last_change:
+                wrong.append((each.check, last_change, line))
+            if not READ_ONLY.match(line) and line != "systemctl daemon-reload":
+                last_change = line
     assert wrong == []
 
 
@@ -180,7 +178,7 @@ def test_what_stops_or_restarts_something_says_so(given: list[Advice]) -> None:
 
 def first_fix(changes: dict[str, Any], check: str, role: str = "server") -> str:
     facts = facts_of(Case("", check, "", changes, role))
-    results = diagnose.diagnose(facts, only=[check]).results
+    results = run_checks.diagnose(facts, only=[check]).results
     found = [each for each in results if each.check.id == check]
     assert found[0].finding is not None, found
     return "\n".join(found[0].finding.fix)
@@ -195,9 +193,52 @@ def test_no_engine_is_restarted_that_would_not_start() -> None:
     assert found.startswith("nodeagent diagnose --only 'eng.cfg.*'")
 
 
+@pytest.mark.parametrize(
+    ("fix", "risk"),
+    [
+        ("sudoedit /etc/docker/daemon.json  # data-root: /srv/reboot, or move its data", "safe"),
+        ("# on a server: systemctl stop consul", "safe"),
+        ("ask the provider's support  # they won't reboot it", "safe"),
+        ("systemctl restart nodeagent  # or kill 1234", "restarts"),
+        ("iptables -I INPUT -p tcp --dport 2375 -j DROP  # closes it", "stops"),
+        ("iptables -I INPUT -p tcp --dport 2375 -j DROP, then save the rules", "stops"),
+        ("sed -i 's/^/ # /' /etc/a.conf && systemctl reboot", "restarts"),
+        ('echo "a # b" >/tmp/a#b; systemctl stop consul', "stops"),
+        ("if the node's data isn't needed: docker swarm leave --force", "stops"),
+        ("systemd-machine-id-setup, then reboot", "restarts"),
+    ],
+)
+def test_the_risk_is_that_of_the_commands_and_not_of_a_comment(fix: str, risk: str) -> None:
+    assert Finding(cause="", fix=(fix,)).risk == risk
+
+
+@pytest.mark.parametrize(
+    ("fix", "stops_engine"),
+    [
+        ("systemctl restart docker.socket docker.service  # its containers restart", True),
+        ("once that is free: systemctl restart docker.service", True),
+        ("mount /dev/sdb there, and restart docker.service; or give it up", True),
+        ("mv -n /a /root/; systemctl restart docker; docker network create …", True),
+        ("systemctl stop proxy.service  # if docker.service does not need it", False),
+        ("sudoedit /etc/docker/daemon.json  # later: systemctl restart docker.service", False),
+        ("systemctl restart nodeagent, then read the log of docker.service", False),
+        ("systemctl stop prune-docker.service", False),
+        ("systemctl stop docker-gc.service", False),
+    ],
+)
+def test_containers_are_started_only_after_a_fix_that_stops_the_engine(
+    fix: str, stops_engine: bool
+) -> None:
+    facts = facts_of(Case("", "", "", {"engine.unrestarted": ["db"]}))
+    result = Result(Check("a.b", "host", "", lambda _: ()), "fail", Finding(cause="", fix=(fix,)))
+    [safe] = safe_advice.protect_running_engine(Verdict((result,)), Verdict(()), facts).results
+    assert safe.finding is not None
+    assert safe.finding.fix == ((fix, "docker start db") if stops_engine else (fix,))
+
+
 def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
     facts = facts_of(Case("", "", "", {"engine.program": plus(version="26.1.5")}, "classic"))
-    results = diagnose.diagnose(facts, only=["eng.version"]).results
+    results = run_checks.diagnose(facts, only=["eng.version"]).results
     assert [each.finding.fix for each in results if each.finding] == [
         ("apt-cache policy docker.io docker-ce",)
     ]
@@ -206,7 +247,7 @@ def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
 def test_no_engine_is_restarted_into_an_empty_directory() -> None:
     moved = {"engine.root": plus(path="/data", entries=0), "engine.file": fresh(data_root="/data")}
     facts = facts_of(Case("", "", "", moved))
-    for result in diagnose.diagnose(facts, only=["eng.*"]).results:
+    for result in run_checks.diagnose(facts, only=["eng.*"]).results:
         if result.is_open and result.finding is not None:
             assert "restart" not in " ".join(result.finding.fix), result
 
@@ -220,7 +261,7 @@ def test_containers_that_nobody_starts_again_are_started_after_the_engine() -> N
 
 
 def test_an_engine_that_was_stopped_is_not_judged_by_old_complaints() -> None:
-    """Such as that of a restored disk, for which its place in the Swarm would be given up."""
+    """Such as that of a restored disk, for which its membership of the Swarm would be given up."""
     old = "panic: tocommit(9) is out of range [lastIndex(3)]. Was the raft log corrupted?"
     changes = {
         "units": unit(paths.ENGINE_UNIT, NRestarts="3", **STOPPED),
@@ -229,9 +270,9 @@ def test_an_engine_that_was_stopped_is_not_judged_by_old_complaints() -> None:
     assert first_fix(changes, "unit.docker") == "systemctl start docker.service"
 
 
-def test_what_is_set_aside_is_lost_by_no_second_command(tmp_path: Path) -> None:
+def test_what_is_moved_away_is_lost_by_no_second_command(tmp_path: Path) -> None:
     file = tmp_path / "swarm"
-    command = safe_advice.set_aside(Facts({"clock": {"now": 1.7e9}}, {}), file)
+    command = safe_advice.move_away_command(Facts({"clock": {"now": 1.7e9}}, {}), file)
     file.mkdir()
     (file / "old").touch()
     subprocess.run(["sh", "-c", command], check=True)
@@ -245,24 +286,24 @@ def test_what_is_set_aside_is_lost_by_no_second_command(tmp_path: Path) -> None:
 def test_an_owners_options_are_kept_however_often_one_is_taken_out(tmp_path: Path) -> None:
     file = tmp_path / "daemon.json"
     file.write_text('{"debug": true, "log-drivr": "local"}')
-    script = "\n".join(engine_common.without_option("log-drivr"))
+    script = "\n".join(engine_common.remove_option_commands("log-drivr"))
     for _ in range(2):
-        here = script.replace(engine_common.FILE, str(file))
+        here = script.replace(engine_common.DAEMON_JSON, str(file))
         subprocess.run(["sh", "-ec", here], check=True)
     assert "log-drivr" not in file.read_text()
     copies = [path.read_text() for path in tmp_path.glob("daemon.json.saved*")]
     assert any("log-drivr" in copy for copy in copies)
 
 
-@pytest.mark.parametrize("told", [1400, 1450])
-def test_an_overlay_that_is_told_the_mtu_below_it_is_well(told: int) -> None:
+@pytest.mark.parametrize("mtu", [1400, 1450])
+def test_an_overlay_that_is_given_the_underlay_mtu_is_healthy(mtu: int) -> None:
     """The Engine subtracts what VXLAN takes by itself."""
     changes = {
         "net.cards": at("cards", "host0", mtu=1450),
-        "engine.file": at("options", **told_mtu(told)),
+        "engine.file": at("options", **underlay_mtu_option(mtu)),
     }
     facts = facts_of(Case("", "", "", changes))
-    assert diagnose.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
+    assert run_checks.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
 
 
 # -- the agent's steps, whose advice `status` prints
@@ -275,7 +316,7 @@ REASONS = {
     "NODE_TOKEN": "a worker asks for another",
     "ENGINE_RECORD": "it is damaged, and the options themselves stay in daemon.json",
     "_published_key": "the server's own file has the same",
-    "nodeagent consul kv delete {key}": "the key is garbage, or the words before it say when",
+    "nodeagent consul kv delete {key}": "the key is garbage, or the text before it say when",
     "to begin another": "the Swarm of that key has no node any more",
     "CONSUL_UNIT}": "the Consul of the other consul.runtime, which the spec has given up",
     "{SYSTEM_DOCKER} rm -f": "the same, as a container: its data is on the disk",
@@ -301,13 +342,13 @@ def test_drastic_advice_of_a_step_says_when_it_is_right() -> None:
     rash = []
     for file in sorted(steps.rglob("*.py")):
         for text in texts(ast.parse(file.read_text("utf-8"))):
-            has_reason = any(words in text for words in REASONS)
+            has_reason = any(fragment in text for fragment in REASONS)
             if DRASTIC.search(text) and not CONDITION.search(text) and not has_reason:
                 rash.append((file.name, text))
     assert rash == []
 
 
-COMMAND = "$(reboot)"  # what somebody could have in a name, a path or a unit of his
+COMMAND = "$(reboot)"  # what somebody could have in a name, a path or a unit of theirs
 
 
 def replaced(value: Any, word: str) -> Any:
@@ -338,7 +379,7 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
         commands = " ".join(commands_of(verdict))
         for word in set(words_in(dump)) & set(re.split(r"[\s'\"=,;:]+", commands)) - {""}:
             try:
-                found = commands_of(diagnose.diagnose(Facts.load(replaced(dump, word))))
+                found = commands_of(run_checks.diagnose(Facts.load(replaced(dump, word))))
             except ValueError:  # what should be a number is none
                 continue
             for command in found:

@@ -11,10 +11,10 @@ from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import RemoveContainer
 from nodeagent.converge.cycle import run_cycle
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.findings import Check, Facts
 from nodeagent.diagnose.root_cause import judge
-from nodeagent.diagnose.step_findings import About, step_findings
+from nodeagent.diagnose.step_findings import StepFilter, step_findings
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster
@@ -23,8 +23,8 @@ from tests.unit.diagnose.cases.units import with_
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import Machine
 
-ABOUT: About = (Path("/a"), "other-consul-running")
-CHECK = Check("a.file", "consul", "", lambda facts: step_findings(facts, "consul", ABOUT))
+STEP_FILTER: StepFilter = (Path("/a"), "other-consul-running")
+CHECK = Check("a.file", "consul", "", lambda facts: step_findings(facts, "consul", STEP_FILTER))
 OTHER = {"code": "other-consul-running"}
 FILE = {"subject": "/a/a.json"}
 RESTART = f"systemctl restart {paths.AGENT_UNIT}"
@@ -48,8 +48,8 @@ RESTART = f"systemctl restart {paths.AGENT_UNIT}"
 def test_a_steps_message_is_the_finding_whatever_its_wording(
     state: str, about: dict[str, str], agent: str, status: str, fix: tuple[str, ...]
 ) -> None:
-    sentence = "any wording"
-    step = {"name": "consul", "state": state, "sentence": sentence, "fix": "edit it", **about}
+    message = "any wording"
+    step = {"name": "consul", "state": state, "sentence": message, "fix": "edit it", **about}
     sources = {
         "steps": [step],
         "units": {paths.AGENT_UNIT: {"ActiveState": "active" if agent == "paused" else agent}},
@@ -58,18 +58,18 @@ def test_a_steps_message_is_the_finding_whatever_its_wording(
     [result] = judge([CHECK], Facts(sources, {})).results
     assert result.status == status
     if result.finding is not None:
-        assert sentence in result.finding.cause
+        assert message in result.finding.cause
         assert result.finding.fix == fix
 
 
 def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:
-    """Return check and words for a paused node whose other facts are a healthy one's."""
-    cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="a look")
+    """Return check and text for a paused node whose other facts are a healthy one's."""
+    cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="for a test")
     changes = {
         "steps": [result.as_json() for result in cycle.results],
         "agent": with_(is_paused=True),
     }
-    first = diagnose.diagnose(facts_of(Case("", "", "", changes, role))).first
+    first = run_checks.diagnose(facts_of(Case("", "", "", changes, role))).root_cause
     assert first is not None
     assert first.finding is not None
     return first.check.id, " ".join((first.finding.cause, *first.finding.evidence))
@@ -98,39 +98,39 @@ DAMAGES: dict[str, Callable[[Machine, Path], None]] = {
 def test_a_damaged_file_of_consuls_is_named(file: Path, check: str, name: str, damage: str) -> None:
     machine = ready_cluster().machines[name]
     DAMAGES[damage](machine, file)
-    found, words = first_finding(machine)
+    found, text = first_finding(machine)
     assert found == check
-    assert file.name in words
+    assert file.name in text
 
 
 def test_a_keyring_with_other_keys_is_named() -> None:
     machine = ready_cluster().machines["server11"]
     machine.files.write(paths.CONSUL_KEYRING, '["other"]', 0o600)
-    found, words = first_finding(machine)
+    found, text = first_finding(machine)
     assert found == "consul.gossip"
-    assert paths.CONSUL_KEYRING.name in words
+    assert paths.CONSUL_KEYRING.name in text
 
 
 def test_a_service_that_consul_lacks_is_named() -> None:
     machine = ready_cluster().machines["worker21"]
     machine.host.consul.deregister("nodeagent:docker-engine")
-    found, words = first_finding(machine)
+    found, text = first_finding(machine)
     assert found == "consul.services"
-    assert "docker-engine" in words
+    assert "docker-engine" in text
 
 
 def test_workers_that_consul_has_forgotten_are_named() -> None:
     world = small_cluster(1)
     lose_consuls_data(world)
-    found, words = first_finding(world.machines["server11"])
+    found, text = first_finding(world.machines["server11"])
     assert found == "consul.acl"
-    assert "worker21" in words
+    assert "worker21" in text
 
 
 @pytest.mark.parametrize("name", ["swarm-join", "swarm-manager"])
 def test_a_classic_swarms_container_that_is_gone_is_named(name: str) -> None:
     machine = ready_classic_cluster().machines["server11"]
     RemoveContainer(name).apply(machine.host)
-    found, words = first_finding(machine, "classic")
+    found, text = first_finding(machine, "classic")
     assert found == "swarm.containers"
-    assert name in words
+    assert name in text

@@ -11,12 +11,12 @@ from typing import Any
 @dataclass(frozen=True, eq=False)
 class Case:
     """A healthy node's facts with some `changes`, by source: a value, or a function of the healthy
-    one; GONE takes the source away. `check` is the first finding and `words` are in its cause.
+    one; GONE removes the source. `check` is the first finding and `cause_text` is in its cause.
     """
 
     name: str
     check: str
-    words: str
+    cause_text: str
     changes: dict[str, Any] = field(default_factory=dict)
     role: str = "server"  # whose healthy facts these are changes of: server | worker | classic
 

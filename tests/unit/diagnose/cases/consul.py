@@ -15,15 +15,15 @@ from tests.unit.diagnose.cases.units import due, step
 CLOCK: Callable[..., Any] = functools.partial(dict, now=NOW)  # and the rest of the healthy one
 
 
-def alter(**places: Any) -> Callable[[Any], Any]:
+def alter(**values: Any) -> Callable[[Any], Any]:
     """A copy of a source with values replaced: `config__values={…}` is ["config"]["values"]."""
 
     def change(value: Any) -> Any:
         out = copy.deepcopy(value)
-        for path, new in places.items():
+        for path, new in values.items():
             at = out
-            *way, last = path.split("__")
-            for key in way:
+            *parents, last = path.split("__")
+            for key in parents:
                 at = at[key]
             at[last] = new(at.get(last)) if callable(new) else new
         return out
@@ -330,7 +330,7 @@ ON_THIS_NODE = (
         ),
     ),
     Case(
-        "of-another-server-in-newer-words",
+        "of-another-server-in-a-newer-wording",
         "consul.tls",
         "this node refuses the certificate of server3: certificate signed by unknown authority",
         with_trio(
@@ -365,7 +365,7 @@ ON_THIS_NODE = (
     Case(
         "lost",
         "consul.container",
-        "Consul has ended, and the System Engine was not told",
+        "Consul has ended, and the System Engine has not noticed",
         down(status="lost"),
     ),
     Case(
@@ -375,7 +375,7 @@ ON_THIS_NODE = (
         down(status="exited", is_oom=True),
     ),
     Case(
-        "own-words",
+        "own-message",
         "consul.container",
         "Consul does not start: something new",
         down(START + 'something new"'),
@@ -707,7 +707,7 @@ CLUSTER = (
                 peers=None,
                 errors={"leader": "500 No known Consul servers"},
                 members=lambda old: [
-                    {**row, "status": "failed"} if row["is_server"] else row for row in old
+                    {**each, "status": "failed"} if each["is_server"] else each for each in old
                 ],
             ),
             "consul.led": {},
@@ -760,7 +760,7 @@ CLUSTER = (
         {
             "consul.agent": alter(
                 members=lambda old: [
-                    row if row["is_server"] else {**row, "status": "failed"} for row in old
+                    each if each["is_server"] else {**each, "status": "failed"} for each in old
                 ]
             )
         },
@@ -808,7 +808,7 @@ CLUSTER = (
         {
             "consul.agent": alter(
                 members=lambda old: [
-                    row if row["is_server"] else {**row, "version": "1.15.2"} for row in old
+                    each if each["is_server"] else {**each, "version": "1.15.2"} for each in old
                 ]
             )
         },
@@ -892,7 +892,7 @@ CLUSTER = (
         },
     ),
     Case(
-        "misnamed",
+        "wrong-name",
         "consul.containers",
         "port 80 of shop is not in Consul",
         {

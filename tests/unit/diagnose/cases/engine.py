@@ -1,4 +1,4 @@
-"""The Engine: what it is told, and whether it answers."""
+"""The Engine: its options, and whether it answers."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def fresh(**more: Any) -> Callable[[Any], Any]:
     return lambda facts: {**options(**more)(facts), "mtime_s": facts["mtime_s"] + 1e5}
 
 
-def words(*lines: str) -> dict[str, Any]:
+def log_lines(*lines: str) -> dict[str, Any]:
     return {"lines": list(lines), "reloaded_s": 0.0}
 
 
@@ -156,7 +156,7 @@ CONFIG = (
         {**DEAD, "engine.file": fresh(firewall_backend="iptables")},
     ),
     Case(
-        "unknown-by-its-own-words",
+        "unknown-by-its-own-message",
         "eng.cfg.unknown",
         "Docker Engine 29.7.2 has no option dns-opts",
         {
@@ -196,14 +196,14 @@ CONFIG = (
         {**DEAD, "engine.file": fresh(log_driver="jsonfile", log_opts={})},
     ),
     Case(
-        "log-opt-by-the-engine's-words",
+        "log-opt-by-the-engine's-message",
         "eng.cfg.logopts",
         "unknown log opt 'max-size' for syslog",
         {
             **DEAD,
             "engine.file": options(log_driver="syslog", log_opts={"max-size": "1m"}),
             "engine.record": plus(options={}),
-            "engine.log": words(
+            "engine.log": log_lines(
                 "failed to start daemon: failed to set log opts: "
                 "unknown log opt 'max-size' for syslog log driver"
             ),
@@ -258,7 +258,7 @@ CONFIG = (
         {
             **DEAD,
             "engine.file": options(seccomp_profile="/etc/none.json"),
-            "engine.log": words(
+            "engine.log": log_lines(
                 "failed to start daemon: opening seccomp profile (/etc/none.json) failed: "
                 "open /etc/none.json: no such file or directory"
             ),
@@ -274,12 +274,12 @@ CONFIG = (
         },
     ),
     Case(
-        "by-the-engine's-words",
+        "by-the-engine's-message",
         "eng.cfg.value",
         "invalid max download attempts: 0",
         {
             **DEAD,
-            "engine.log": words(
+            "engine.log": log_lines(
                 "unable to configure the Docker daemon with file /etc/docker/daemon.json: "
                 "invalid max download attempts: 0"
             ),
@@ -499,7 +499,7 @@ RUNNING = (
         {
             **DEAD,
             "engine.file": options(storage_driver="overlay2"),
-            "engine.log": words(
+            "engine.log": log_lines(
                 'failed to start daemon: configured driver "overlay2" not available: unavailable'
             ),
         },

@@ -1,4 +1,4 @@
-"""Nodes on which something does not work that they are for."""
+"""Nodes that fail at something they are there for."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from nodeagent.diagnose.baseline import change_report
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
 from tests.unit.diagnose.cases import NOW, Case
 
-WELL_AT = NOW - 3600
+BASELINE_AT = NOW - 3600
 
 
-def failed(name: str, words: str) -> dict[str, Any]:
-    return {"worked": [], "failed": {name: words}}
+def failed(name: str, error: str) -> dict[str, Any]:
+    return {"worked": [], "failed": {name: error}}
 
 
 def container(**values: Any) -> dict[str, Any]:
-    """The container `web`, which ran when the node was well, and is meant to."""
+    """The container `web`, which ran in the baseline, and should still run."""
     usual = {
         **dict.fromkeys(("service", "service_id", "error", "health", "last_words"), ""),
         **dict.fromkeys(("is_killed", "is_told_to_stop", "is_passing", "is_frozen"), False),
@@ -29,16 +29,16 @@ def container(**values: Any) -> dict[str, Any]:
     return {"meant.containers": [usual | values]}
 
 
-def aside(kind: str, name: str, how: str, *, is_new: bool = True) -> dict[str, Any]:
+def out_of_service(kind: str, name: str, how: str, *, is_new: bool = True) -> dict[str, Any]:
     return {
         "meant.aside": [{"kind": kind, "name": name, "how": how, "since": NOW, "is_new": is_new}]
     }
 
 
 def changed(*differences: Difference, earlier: bool = False, sibling: str = "") -> dict[str, Any]:
-    told = [change_report.told(difference, 0, WELL_AT) for difference in differences]
-    lists = {"since": [], "earlier": told} if earlier else {"since": told, "earlier": []}
-    return {"changes": {"well_at": WELL_AT, "sibling": sibling, **lists}}
+    changes = [change_report.told(difference, 0, BASELINE_AT) for difference in differences]
+    lists = {"since": [], "earlier": changes} if earlier else {"since": changes, "earlier": []}
+    return {"changes": {"well_at": BASELINE_AT, "sibling": sibling, **lists}}
 
 
 def new_file(path: str, text: str) -> Difference:
@@ -97,7 +97,7 @@ CASES = (
         "drained",
         "use.tasks",
         "db runs 0 of 1",
-        {"meant.tasks": [NO_NODE]} | aside("node", "worker1", "drain", is_new=False),
+        {"meant.tasks": [NO_NODE]} | out_of_service("node", "worker1", "drain", is_new=False),
     ),
     Case(
         "dropped",
@@ -116,10 +116,18 @@ CASES = (
     ),
     Case("updates", "use.packages", "could not look", {"meant.updates": "could not look: 404"}),
     Case(
-        "drained", "use.aside", "drained in the Swarm since 20", aside("node", "server1", "drain")
+        "drained",
+        "use.aside",
+        "drained in the Swarm since 20",
+        out_of_service("node", "server1", "drain"),
     ),
-    Case("maintenance", "use.aside", "in maintenance since 20", aside("maintenance", "node", "")),
-    Case("scaled", "use.aside", "scaled to 0", aside("service", "db", "3", is_new=False)),
+    Case(
+        "maintenance",
+        "use.aside",
+        "in maintenance since 20",
+        out_of_service("maintenance", "node", ""),
+    ),
+    Case("scaled", "use.aside", "scaled to 0", out_of_service("service", "db", "3", is_new=False)),
     Case("stopped", "use.aside", "stopped by hand at 20", container(state="stopped")),
     Case("paused", "use.aside", "was paused", container(state="paused")),
 )

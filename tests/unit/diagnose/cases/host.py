@@ -29,9 +29,9 @@ def at(*keys: str, **values: Any) -> Change:
     return change
 
 
-def paused_at(name: str, state: str, sentence: str, **about: str) -> dict[str, Any]:
+def paused_at(name: str, state: str, message: str, **about: str) -> dict[str, Any]:
     """What a step says of a node whose agent is paused."""
-    return {"steps": [step(name, state, sentence) | about], "agent": with_(is_paused=True)}
+    return {"steps": [step(name, state, message) | about], "agent": with_(is_paused=True)}
 
 
 def deleted(**values: Any) -> dict[str, Any]:
@@ -50,9 +50,9 @@ def deleted(**values: Any) -> dict[str, Any]:
     return {**full, "host.deleted": [{**file, **values}]}
 
 
-def told_mtu(mtu_below: int) -> dict[str, Any]:
+def underlay_mtu_option(mtu: int) -> dict[str, Any]:
     """The Engine's option with which its overlay networks suit a network of this MTU."""
-    return {"default-network-opts": {"overlay": {"com.docker.network.driver.mtu": str(mtu_below)}}}
+    return {"default-network-opts": {"overlay": {"com.docker.network.driver.mtu": str(mtu)}}}
 
 
 def disk(name: str, **values: Any) -> dict[str, Any]:
@@ -68,11 +68,17 @@ def modules(*missing: str, **values: Any) -> Change:
 
 def listens(port: int, program: str, address: str = "0.0.0.0", where: str = "") -> dict[str, Any]:
     """A program on a port in place of who has it."""
-    row = {"protocol": "tcp", "address": address, "port": port, "pid": 4711, "program": program}
+    listener = {
+        "protocol": "tcp",
+        "address": address,
+        "port": port,
+        "pid": 4711,
+        "program": program,
+    }
     return {
         "net.ports": lambda found: [
             *(each for each in found if each["port"] != port),
-            {**row, "unit": where},
+            {**listener, "unit": where},
         ]
     }
 
@@ -95,8 +101,8 @@ def asked(address: str, *, is_on_wire: bool = True, **answers: Any) -> Change:
 
 
 def route(card: str, network: str, **values: Any) -> dict[str, Any]:
-    row = {"card": card, "network": network, "metric": 0}
-    return {**row, "is_refused": False, **values}
+    entry = {"card": card, "network": network, "metric": 0}
+    return {**entry, "is_refused": False, **values}
 
 
 def killed(program: str, **values: Any) -> Change:
@@ -393,12 +399,12 @@ CASES = (
         },
     ),
     Case(
-        "smaller-than-told",
+        "smaller-than-configured",
         "host.net.mtu",
         "1400 bytes, and overlay networks send 1450",
         {
             "net.cards": at("cards", "host0", mtu=1400),
-            "engine.file": at("options", **told_mtu(1450)),
+            "engine.file": at("options", **underlay_mtu_option(1450)),
         },
     ),
     Case(
@@ -413,7 +419,7 @@ CASES = (
     Case(
         "blackhole",
         "host.net.route",
-        "a route forbids the way to 10.10.6.12",
+        "a route rejects traffic to 10.10.6.12",
         {
             "net.routes": with_(routes=[route("*", "10.10.6.12/32", is_refused=True)]),
             "net.peers": asked("10.10.6.12", p8301="unreachable"),
@@ -497,7 +503,7 @@ CASES = (
         },
     ),
     Case(
-        "containers-of-a-bridge-without-room",
+        "containers-of-a-bridge-without-addresses",
         "host.net.firewall",
         "tcp 8301",
         {

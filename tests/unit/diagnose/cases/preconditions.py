@@ -14,6 +14,12 @@ CASES = (
         "no-spec",
         "run.spec",
         "node.yaml is not there",
-        {"spec": lambda spec: {**spec, "problem": "/etc/nodeagent/node.yaml is not there"}},
+        {
+            "spec": lambda spec: {
+                **spec,
+                "problem": "/etc/nodeagent/node.yaml is not there",
+                "is_missing": True,
+            }
+        },
     ),
 )

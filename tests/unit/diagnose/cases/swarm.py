@@ -149,7 +149,7 @@ CASES = (
         state("pending", "context deadline exceeded", **{"10.10.6.11:2377": ["timeout", ""]}),
         role="worker",
     ),
-    Case("unheard-of", "swarm.state", "something new", state("error", "something new")),
+    Case("unknown-error", "swarm.state", "something new", state("error", "something new")),
     Case(
         "refused",
         "swarm.managers",

@@ -27,24 +27,24 @@ def failed(name: str, line: str) -> dict[str, Any]:
 
 
 def stuck(node: str, **step: str) -> dict[str, Any]:
-    """The agent's word, 200 s old, and nothing else wrong."""
+    """The agent's status, 200 s old, and nothing else wrong."""
 
     def change(status: dict[str, Any]) -> dict[str, Any]:
         steps = {**status["steps"], "swarm": {**status["steps"]["swarm"], **step}}
-        sentence = f"{step['state']} at swarm: {step['sentence']}"
-        return {**status, "state": node, "sentence": sentence, "steps": steps, "updated": 1.0}
+        message = f"{step['state']} at swarm: {step['sentence']}"
+        return {**status, "state": node, "sentence": message, "steps": steps, "updated": 1.0}
 
     return {"status": change}
 
 
-def step(name: str, state: str, sentence: str = "", code: str = "") -> dict[str, str]:
-    return {"name": name, "state": state, "sentence": sentence, "fix": "", "code": code}
+def step(name: str, state: str, message: str = "", code: str = "") -> dict[str, str]:
+    return {"name": name, "state": state, "sentence": message, "fix": "", "code": code}
 
 
-def due(name: str, sentence: str, subject: object = "", code: str = "") -> dict[str, Any]:
+def due(name: str, message: str, subject: object = "", code: str = "") -> dict[str, Any]:
     """A paused node, on which a step has this to change."""
-    row = {**step(name, "due", sentence, code), "subject": str(subject)}
-    return {"agent": with_(is_paused=True), "steps": [row]}
+    result = {**step(name, "due", message, code), "subject": str(subject)}
+    return {"agent": with_(is_paused=True), "steps": [result]}
 
 
 CASES = (
@@ -127,13 +127,13 @@ CASES = (
     ),
     Case("crashed", "unit.docker", "crashed: no leader", failed(E, 'level=panic msg="no leader"')),
     Case(
-        "unheard-of",
+        "unknown-error",
         "unit.docker",
         "exited with status 0: something new",
         failed(E, "something new"),
     ),
     Case(
-        "unheard-of-before-systemds-lines",
+        "unknown-error-before-systemds-lines",
         "unit.docker",
         "exited with status 0: something new",
         {
@@ -227,7 +227,7 @@ CASES = (
         },
     ),
     Case(
-        "no-farewell",
+        "no-shutdown-drain",
         "unit.agent",
         "nodeagent-farewell.service is not active",
         {"units": with_(**{paths.SHUTDOWN_DRAIN_UNIT: STOPPED})},
@@ -443,7 +443,7 @@ CASES = (
         },
     ),
     Case(
-        "blocked-on-its-way-up",
+        "blocked-while-coming-up",
         "ag.status",
         "blocked at secrets: is not JSON",
         {

@@ -1,0 +1,268 @@
+"""Formats a verdict in one line, for a terminal or as JSON, and lists and explains the checks.
+
+Golden files and docs/diagnose.schema.json fix the wording and the keys.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodeagent import __version__
+from nodeagent.diagnose.checks import CHECKS
+from nodeagent.diagnose.findings import (
+    SCHEMA_VERSION,
+    Check,
+    Facts,
+    Finding,
+    Outcome,
+    Result,
+    Status,
+    Verdict,
+)
+from nodeagent.errors import Exit
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.terminal_text import one_line, own
+
+PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
+PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
+OUTCOME_LABELS: Mapping[Outcome, str] = {
+    "ok": "OK",
+    "converging": "CONVERGING",
+    "warn": "WARN",
+    "fail": "BROKEN",
+    "incomplete": "INCOMPLETE",
+}
+EXIT_CODES: Mapping[Outcome, Exit] = {
+    "ok": Exit.OK,
+    "converging": Exit.OK,
+    "fail": Exit.BLOCKED,
+    "warn": Exit.WARNINGS,
+    "incomplete": Exit.INCOMPLETE,
+}
+ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside")  # the checks whose notes are shown without --all
+MAX_SHOWN = 3  # findings without --all, and skipped checks that are named
+# The SGR code (console_codes(4)) of each outcome or status.
+COLOURS = {
+    "ok": "32",
+    "converging": "36",
+    "warn": "33",
+    "fail": "31;1",
+    "crash": "31;1",
+}
+
+
+class Paint:
+    """Colours text with SGR escape sequences, if the terminal shows colours."""
+
+    def __init__(self, *, is_on: bool) -> None:
+        self._is_on = is_on
+
+    def __call__(self, text: str, code: str) -> str:
+        """Return the text in the colour of an SGR code; "" stands for no colour."""
+        if not self._is_on or not code:
+            return text
+        return own(f"\x1b[{code}m") + text + own("\x1b[0m")
+
+
+@dataclass(frozen=True)
+class _Terminal:
+    """The width and the colours of the terminal for which a report is formatted."""
+
+    columns: int
+    paint: Paint
+
+    def wrap(self, text: str, indent: str) -> list[str]:
+        """Wrap text to the terminal's width, but to no less than 40 columns.
+
+        All lines but the first begin with `indent`.
+        """
+        width = max(self.columns, 40)
+        lines = textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)
+        return lines or [""]
+
+    def wrap_heading(self, text: str, state: str, indent: str) -> list[str]:
+        """Wrap text likewise, with its first word in the colour of an outcome or a status."""
+        first_word = text.split()[0]
+        colour = COLOURS.get(state, "")
+        coloured_word = self.paint(first_word, colour)
+        first_line, *other_lines = self.wrap(text, indent)
+        coloured_line = first_line.replace(first_word, coloured_word, 1)
+        return [coloured_line, *other_lines]
+
+
+def headline(verdict: Verdict) -> str:
+    """Return the verdict in one line: `BROKEN host.net.route: this machine has no route to …`."""
+    label = OUTCOME_LABELS[verdict.outcome]
+    if verdict.outcome == "converging":
+        return f"{label}: waits for {verdict.waits_for or 'what it needs'}"
+    cause = verdict.root_cause
+    if cause is not None and cause.finding is not None:
+        return f"{label} {cause.check.id}: {cause.finding.cause}"
+    checks = _count_noun(len(verdict.results), "check")
+    warnings = _count_noun(verdict.count("warn"), "warning")
+    counts = f"{label} {checks}, {warnings}"
+    unknown = verdict.count("unknown")
+    if unknown:
+        counts += f", {unknown} not known"
+    return counts
+
+
+def as_text(verdict: Verdict, columns: int, took_s: float, *, is_all: bool, paint: Paint) -> str:
+    """Return the report for a terminal that is `columns` wide: verdict, findings, counts.
+
+    Without `is_all`, only the first failures and warnings are shown, and the others are counted.
+    """
+    terminal = _Terminal(columns, paint)
+    lines = terminal.wrap_heading(headline(verdict), verdict.outcome, "  ")
+    results = _shown_results(verdict, is_all=is_all)
+    max_shown = len(results) if is_all else MAX_SHOWN
+    for result in results[:max_shown]:
+        lines += _finding_lines(result, terminal)
+    for result in verdict.results:
+        if result.status == "info" and result.check.id in ALWAYS_SHOWN_NOTES and not is_all:
+            lines += _finding_lines(result, terminal)
+    left_out = len(results) - max_shown
+    if left_out > 0:
+        lines += ["", f"{left_out} more: nodeagent diagnose --all"]
+    lines += _other_status_lines(verdict, terminal, is_all=is_all)
+    checks = _count_noun(len(verdict.results), "check")
+    lines += ["", f"{checks} in {took_s:.1f} s"]
+    return "\n".join(lines) + "\n"
+
+
+def _shown_results(verdict: Verdict, *, is_all: bool) -> list[Result]:
+    """Return the results with a finding of their own, the cause first."""
+    shown_statuses = ["fail", "crash", "warn"]
+    if is_all:
+        shown_statuses.append("info")
+    results: list[Result] = []
+    for result in verdict.results:
+        if result is verdict.root_cause:
+            results.insert(0, result)
+        elif result.status in shown_statuses:
+            results.append(result)
+    return results
+
+
+def _count_noun(number: int, noun: str) -> str:
+    """Return `1 check` or `2 checks`."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def _finding_lines(result: Result, terminal: _Terminal) -> list[str]:
+    """Return the lines of a finding, with its evidence and the commands that fix it."""
+    finding = result.finding or Finding(cause="")
+    status = result.status.upper()
+    heading = f"{status:5} {result.check.id}: {finding.cause}"
+    lines = [""]
+    lines += terminal.wrap_heading(heading, result.status, "      ")
+    if finding.confidence != "proved":
+        lines += terminal.wrap(f"      this is {finding.confidence}, not proved", "      ")
+    for evidence in finding.evidence:
+        lines += terminal.wrap(f"      seen: {evidence}", "            ")
+    for command in finding.fix:
+        lines.append(f"      fix:  {one_line(command)}")  # not wrapped, so it can be copied
+    if finding.fix and finding.risk != "safe":
+        risk = finding.risk.replace("-", " ")
+        lines.append(f"            (this {risk} something)")
+    lines.append(f"      more: nodeagent diagnose --explain {result.check.id}")
+    return lines
+
+
+# What the report says about checks without a finding of their own, by status; {} is the reason.
+STATUS_TEMPLATES: Mapping[Status, str] = {
+    "converging": "still coming up",
+    "explained": "follows from {}",
+    "skipped": "not judged: needs {}",
+    "muted": "{}",
+    "unknown": "not known: {}",
+}
+
+
+def _other_status_lines(verdict: Verdict, terminal: _Terminal, *, is_all: bool) -> list[str]:
+    """Return the lines for the checks with a status in STATUS_TEMPLATES, grouped by reason."""
+    lines: list[str] = []
+    for status, template in STATUS_TEMPLATES.items():
+        ids_by_reason: dict[str, list[str]] = {}
+        for result in verdict.results:
+            if result.status == status:
+                ids = ids_by_reason.setdefault(result.reason, [])
+                ids.append(result.check.id)
+        for reason, ids in ids_by_reason.items():
+            names = ", ".join(dict.fromkeys(ids))
+            if status == "skipped" and len(ids) > MAX_SHOWN and not is_all:
+                names = f"{len(ids)} checks"
+            lines += terminal.wrap(f"{names}: {template.format(reason)}", "  ")
+    return ["", *lines] if lines else []
+
+
+def as_json(verdict: Verdict, facts: Facts, took_s: float) -> JsonObject:
+    """Return the verdict as data; docs/diagnose.schema.json describes it."""
+    spec = facts.known_object("spec")
+    first = verdict.root_cause
+    check_id = ""
+    cause = ""
+    if first is not None:
+        check_id = first.check.id
+        cause = first.finding.cause if first.finding else ""
+    return {
+        "schema_version": SCHEMA_VERSION,
+        "agent_version": __version__,
+        "node": facts.get("host.name", ""),
+        "role": spec.get("role", ""),
+        "mode": facts.get("mode", ""),
+        "duration_ms": round(took_s * 1000),
+        "verdict": {
+            "outcome": verdict.outcome,
+            "sentence": headline(verdict),
+            "check": check_id,
+            "cause": cause,
+            "waits_for": verdict.waits_for,
+        },
+        "checks": [_result_as_json(result) for result in verdict.results],
+        "unknown": dict(sorted(facts.unknown.items())),
+    }
+
+
+def _result_as_json(result: Result) -> JsonObject:
+    check = result.check
+    finding = result.finding or Finding(cause="")
+    return {
+        "id": check.id,
+        "layer": check.layer,
+        "status": result.status,
+        "reason": result.reason,
+        "cause": finding.cause,
+        "code": finding.code,
+        "confidence": finding.confidence if result.finding else "",
+        "evidence": list(finding.evidence),
+        "fix": list(finding.fix),
+        "risk": finding.risk if finding.fix else "",
+        "page": PAGE_IN_REPOSITORY.format(id=check.id),
+    }
+
+
+def check_page(check: Check) -> str:
+    """Return a check's page: why it matters, its limits, and what a finding's advice omits."""
+    return (PAGES_DIRECTORY / f"{check.id}.md").read_text("utf-8")
+
+
+def check_list() -> str:
+    """Return one line for each check, with its id and its description, in the order of CHECKS."""
+    return "".join(f"{check.id:28} {check.description}\n" for check in CHECKS)
+
+
+def check_list_as_json() -> JsonObject:
+    """Return the id, layer and description of each check, as data."""
+    checks = []
+    for check in CHECKS:
+        entry = {
+            "id": check.id,
+            "layer": check.layer,
+            "about": check.description,
+        }
+        checks.append(entry)
+    return {"schema_version": SCHEMA_VERSION, "checks": checks}

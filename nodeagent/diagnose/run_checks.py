@@ -1,0 +1,74 @@
+"""Diagnoses this node without changing anything: collects its facts, and runs the checks on them.
+
+`nodeagent diagnose` calls this module, and so does the job that records the baseline. report.py
+formats the verdict.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+
+from nodeagent.diagnose.checks import CHECKS, SOURCES
+from nodeagent.diagnose.correlate import needs_changes, with_changes
+from nodeagent.diagnose.facts import Context, collect
+from nodeagent.diagnose.facts.baseline_diff import CHANGES
+from nodeagent.diagnose.findings import Check, Facts, Verdict, matches
+from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
+from nodeagent.machine.redaction import Redactor
+
+
+def collect_facts(
+    context: Context, *, only: Iterable[str] = (), wait_for_all: bool = False
+) -> Facts:
+    """Collect the facts of this machine, with anything that looks like a secret redacted.
+
+    This takes up to 2 s if one of the checks in `only` fails. Otherwise, an active probe that waits
+    for another machine gets up to 12 s. It always does with `wait_for_all`, which is for a bundle,
+    whose reader cannot collect again.
+    """
+
+    def is_enough(facts: Facts) -> bool:
+        verdict = diagnose(facts, only=only)
+        cause = verdict.root_cause
+        lacks_changes = cause is not None and needs_changes(cause) and facts.known(CHANGES) is None
+        if lacks_changes and verdict.outcome != "converging":
+            return False
+        return verdict.outcome in ("fail", "converging") or not verdict.count("unknown")
+
+    facts = collect(SOURCES, context, lambda facts: not wait_for_all and is_enough(facts))
+    redactor = Redactor()
+    sources = redactor.value(facts.sources)
+    unknown = redactor.value(facts.unknown)
+    return Facts(sources, unknown)
+
+
+def diagnose(facts: Facts, *, only: Iterable[str] = ()) -> Verdict:
+    """Run all checks, or `only` these ids, layers and patterns of ids, and return the verdict.
+
+    Checks that the node's spec mutes do not count.
+    """
+    spec = facts.known_object("spec")
+    muted = spec.get("muted", ())
+    verdict = judge(CHECKS, facts, only=only, muted=muted)
+    verdict = with_changes(verdict, facts)
+    config_verdict = judge(CHECKS, facts, only=(ENGINE_CONFIG_CHECKS,))
+    return protect_running_engine(verdict, config_verdict, facts)
+
+
+def find_checks(name: str) -> list[Check]:
+    """Return the checks that an id, a layer or a pattern selects; [] if there are none."""
+    return [check for check in CHECKS if matches(check, name)]
+
+
+def suggest_name(name: str) -> str:
+    """Return a hint for an unknown name: the most similar check or layer, or how to list them."""
+    names: set[str] = set()
+    for check in CHECKS:
+        names.add(check.id)
+        names.add(check.layer)
+    close_names = difflib.get_close_matches(name, sorted(names), n=1)
+    if not close_names:
+        return "nodeagent diagnose --list names all"
+    return f"did you mean {close_names[0]}?"
