@@ -1,18 +1,17 @@
-"""What nodes and servers write down about a drain.
+"""The records that nodes and servers exchange about a drain.
 
-- `Request`: that a node is to be drained, in Consul at `nodes/NODE/drain`. A worker's root can
-  write anything there.
-- `Answer`: how far that has come, at `nodes/NODE/drained`.
-- `Hold`: what a server has done to the node, as a label of the node in the Swarm. It is written
-  together with the availability, so what the node had before cannot get lost.
+- `DrainRequest`: asks for a node to be drained. It is in Consul at `nodes/NODE/drain`, where root
+  on a worker can write anything.
+- `DrainStatus`: the progress of that request, at `nodes/NODE/moved`.
+- `Cordon`: what a server has done to the node, as a label of the node in the Swarm. It is written
+  in one update with the availability, so the node's original availability cannot get lost.
 """
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, replace
 from typing import Annotated
 
 from nodeagent.machine import json_text, records
@@ -20,61 +19,61 @@ from nodeagent.machine.model import Service, SwarmNode
 from nodeagent.machine.terminal_text import one_line
 
 HOLD_LABEL = "nodeagent.drain"
-MOVE_S = 300  # after which new tasks that do not run yet are given up
+MOVE_S = 300  # by default, new tasks that are not running by then are given up
 LONGEST_MOVE_S = 3600
-#: In the registration of a server that answers requests. Those of release 0.1.0 do not.
+#: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.
 ABLE = {"drains": "yes"}
-_LONGEST_SENTENCE = 600
+_MAX_MESSAGE_LENGTH = 600
 
-# Why a node is drained.
+# The reasons for which a node is drained.
 ASKED = "asked"  # by `nodeagent drain`
 LEAVE = "leave"
-OPTIONS = "options"  # its adopted Engine is restarted for them
+OPTIONS = "options"  # an adopted Engine is restarted to get the spec's options
 REBOOT = "reboot"
 SHUTDOWN = "shutdown"
-NOTICE = "notice"  # of its provider, who takes it away
+TERMINATION_NOTICE = "notice"  # the provider has announced that it will terminate the machine
 UPDATE = "update"
-GOING_DOWN = (REBOOT, SHUTDOWN, NOTICE)  # these end with the machine's boot
+SHUTDOWN_REASONS = (REBOOT, SHUTDOWN, TERMINATION_NOTICE)  # such a drain ends at the next boot
 
 
-def is_able(registration: Service | None) -> bool:
+def supports_drains(registration: Service | None) -> bool:
+    """Whether a server handles drain requests, by its entry in the catalogue."""
     return registration is not None and ABLE.items() <= registration.meta.items()
 
 
 @dataclass(frozen=True)
 class Request:
-    """A node is to be without tasks."""
+    """A request to move all tasks off a node."""
 
-    id: str  # another one each time
-    why: str
-    machine: str = ""  # Consul's id of the node: a new machine of its name is not meant
-    within_s: int = MOVE_S
-    is_forced: bool = False  # it is drained also where a new task does not run
+    id: str  # new for each request
+    why: Annotated[str, records.Key("why")]
+    # The node's id in Consul, so that the request does not apply to a new machine of the same name.
+    machine_id: Annotated[str, records.Key("machine")] = ""
+    timeout_s: Annotated[int, records.Key("within_s")] = MOVE_S  # for new tasks to start running
+    is_forced: bool = False  # drain the node even if a new task does not run
 
     def dump(self) -> str:
         return records.dump(self)
 
     @classmethod
     def parse(cls, text: str) -> Request | None:
-        """Read what `dump` returned; None for anything else."""
+        """Read what `dump` returned; None for anything else, also if a key is missing."""
         try:
             data = json_text.parse(text)
-            request = cls(
-                id=data["id"],
-                why=data["why"],
-                machine=str(data["machine"]),
-                within_s=min(int(data["within_s"]), LONGEST_MOVE_S),
-                is_forced=data["is_forced"] is True,
-            )
-            is_id = re.fullmatch("[0-9]{1,20}", request.id)
-        except (ValueError, TypeError, KeyError, OverflowError):
+            request = records.from_json(cls, data)
+        except ValueError:
             return None
-        return request if is_id and request.why in (ASKED, LEAVE, OPTIONS, *GOING_DOWN) else None
+        has_all_keys = data.keys() >= records.to_json(request).keys()
+        if not has_all_keys or not re.fullmatch("[0-9]{1,20}", request.id):
+            return None
+        if request.why not in (ASKED, LEAVE, OPTIONS, *SHUTDOWN_REASONS):
+            return None
+        return replace(request, timeout_s=min(request.timeout_s, LONGEST_MOVE_S))
 
 
 @dataclass(frozen=True)
 class Answer:
-    """How far the servers have come with a request."""
+    """The progress of a drain request, as the servers report it."""
 
     id: str  # of the request
     state: str  # moving | done | stopped
@@ -85,46 +84,39 @@ class Answer:
 
     @classmethod
     def parse(cls, text: str) -> Answer | None:
-        """Read what `dump` returned; None for anything else."""
-        try:
-            data = json_text.parse(text)
-            sentence = one_line(str(data["sentence"])[:_LONGEST_SENTENCE])
-            return cls(str(data["id"]), str(data["state"]), sentence)
-        except (ValueError, TypeError, KeyError):
+        """Read what `dump` returned, with the message cut to one line; None for anything else."""
+        status = records.parse(cls, text)
+        if status is None:
             return None
+        return replace(status, message=one_line(status.message[:_MAX_MESSAGE_LENGTH]))
 
 
 @dataclass(frozen=True)
 class Hold:
-    """A server keeps new tasks off this node."""
+    """Says that a server keeps new tasks off a node, and how to undo that."""
 
     id: str  # of the request
-    why: str
-    had: str  # the availability that it gets back
-    has: str  # the one that the server has given it: any other is its owner's doing
-    since: float  # in s since 1970
-    stay: Mapping[str, str] = field(default_factory=dict)  # services that cannot move, and why
-    trouble: str = ""  # why a drain would make a service worse
+    why: Annotated[str, records.Key("why")]
+    had: Annotated[str, records.Key("had")]  # restored when the drain ends
+    has: Annotated[str, records.Key("has")]  # set by the server; any other was set by the owner
+    since: records.Seconds  # since 1970
+    # The services that cannot move, by name, each with the reason.
+    unmovable: Annotated[Mapping[str, str], records.Key("stay")] = field(default_factory=dict)
+    problem: Annotated[str, records.Key("trouble")] = ""  # why draining would degrade a service
 
     @classmethod
     def of(cls, node: SwarmNode) -> Hold | None:
-        """Return what the node's label says; None without one that can be read."""
-        try:
-            data = json_text.parse(node.labels.get(HOLD_LABEL, ""))
-            known = {key.name: data[key.name] for key in fields(cls) if key.name in data}
-            known["since"] = json_text.time_of(data["since"])
-            return cls(**known)
-        except (ValueError, TypeError, KeyError):
-            return None
+        """Return the cordon in a node's label; None if the label is missing or damaged."""
+        return records.parse(cls, node.labels.get(HOLD_LABEL))
 
-    def among(self, labels: Mapping[str, str]) -> dict[str, str]:
-        """Return a node's labels with this one."""
-        return {**labels, HOLD_LABEL: json.dumps(asdict(self))}
+    def added_to(self, labels: Mapping[str, str]) -> dict[str, str]:
+        """Return a node's labels together with the label for this cordon."""
+        return {**labels, HOLD_LABEL: records.dump(self)}
 
 
 def owners_availability(node: SwarmNode) -> str:
-    """Return the availability that a node has when no server holds it."""
-    hold = Hold.of(node)
-    if hold is None or hold.has != node.availability:
+    """Return the availability that the owner has given a node, whether it is cordoned or not."""
+    cordon = Hold.of(node)
+    if cordon is None or cordon.has != node.availability:
         return node.availability
-    return hold.had
+    return cordon.had

@@ -1,4 +1,4 @@
-"""What stands where in the cluster's record, which is kept in Consul's KV."""
+"""The keys that the cluster uses in Consul's KV store."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Keys:
-    """The keys of the cluster's record in Consul's KV. The policies say who may use which."""
+    """The cluster's keys in Consul's KV store. The ACL policies say who may use which."""
 
     prefix: str
 
     def readable(self, node: str, *, is_server: bool) -> tuple[str, ...]:
-        """Return the prefixes of all that a node may read.
+        """Return the prefixes of all keys that a node may read.
 
-        Consul would go through all that other nodes have there for each worker that asks for more.
+        If workers asked for more, Consul would have to filter all other nodes' keys for each one.
         """
         if is_server:
             return (self.prefix,)
@@ -23,12 +23,12 @@ class Keys:
 
     @property
     def state(self) -> str:
-        """The servers' secrets, once anything was rotated."""
+        """The servers' secrets; the key exists from the first rotation on."""
         return f"{self.prefix}secrets/state"
 
     @property
     def for_workers(self) -> str:
-        """What workers need of these secrets."""
+        """The part of the servers' secrets that workers need."""
         return f"{self.prefix}worker/secrets"
 
     @property
@@ -38,22 +38,22 @@ class Keys:
 
     @property
     def update_turn(self) -> str:
-        """Which node is updated now. Servers write it, and all nodes read it."""
+        """Which node is being updated. Servers write it, and all nodes read it."""
         return f"{self.prefix}worker/updates"
 
     @property
     def set_aside(self) -> str:
-        """The nodes that somebody has drained or paused in the Swarm, which workers cannot see."""
+        """The nodes that were drained or paused by hand; workers cannot see that in the Swarm."""
         return f"{self.prefix}worker/set-aside"
 
     @property
     def stranded(self) -> str:
-        """The services whose tasks have left a node and run nowhere, which workers cannot see."""
+        """The services whose tasks have left a node and run nowhere; workers cannot see that."""
         return f"{self.prefix}worker/stranded"
 
     @property
     def releases(self) -> str:
-        """The prefix of the releases that servers have for all nodes."""
+        """The prefix of the releases of nodeagent that servers offer to all nodes."""
         return f"{self.prefix}worker/releases/"
 
     @property
@@ -63,7 +63,7 @@ class Keys:
 
     @property
     def backups(self) -> str:
-        """The prefix of the next two: see steps/records/backup_records.py."""
+        """The prefix of `backup_index` and `restored`: see backup_records.py."""
         return f"{self.prefix}worker/backups/"
 
     @property
@@ -76,12 +76,12 @@ class Keys:
 
     @property
     def backup_claim(self) -> str:
-        """Which server takes, sends or restores a backup now."""
+        """Which server is creating, sending or restoring a backup."""
         return f"{self.prefix}backup-claim"
 
     @property
     def balance(self) -> str:
-        """What the servers remember while they spread tasks."""
+        """The servers' progress in rebalancing tasks: see features/drain/rebalance.py."""
         return f"{self.prefix}swarm/balance"
 
     @property
@@ -91,12 +91,12 @@ class Keys:
 
     @property
     def no_earlier_moves(self) -> str:
-        """There once the Swarm has no task that release 0.2.0 has moved."""
+        """Exists once the Swarm has no task left that release 0.2.0 has moved."""
         return f"{self.prefix}swarm/no-earlier-moves"
 
     @property
     def restart_lock(self) -> str:
-        """The lock of the node whose Engine is restarted. All nodes may write it."""
+        """The lock that a node holds while it restarts its Engine. All nodes may write it."""
         return f"{self.prefix}engine-restart"
 
     def move_record(self, service_id: str) -> str:
@@ -112,15 +112,15 @@ class Keys:
         return f"{self.prefix}nodes/{node}/secrets"
 
     def server(self, node: str) -> str:
-        """There since this server first was one: gossip forgets who is away, and this does not."""
+        """Exists once this node has been a server; unlike gossip, it survives a long absence."""
         return f"{self.prefix}servers/{node}"
 
     def release(self, node: str) -> str:
-        """The nodeagent that this server has for all nodes, as `VERSION SHA256`."""
+        """The release of nodeagent that this server offers to all nodes, as `VERSION SHA256`."""
         return f"{self.releases}{node}"
 
     def engine(self, node: str) -> str:
-        """The id in the Swarm of a server that is to be made a manager there, as it says itself."""
+        """The Swarm node id of a server that is to be promoted to manager; it writes it itself."""
         return f"{self.prefix}swarm/engines/{node}"
 
     def of_node(self, node: str) -> str:
@@ -128,57 +128,57 @@ class Keys:
         return f"{self.prefix}nodes/{node}/"
 
     def leaving(self, node: str) -> str:
-        """How far a node that leaves on purpose has come: asked | drained | left, and its id."""
+        """The phase of a node that leaves on purpose (asked | drained | left), and its Swarm id."""
         return f"{self.of_node(node)}leaving"
 
     def drain(self, node: str) -> str:
-        """That this node is to be drained, and why."""
+        """The request to drain this node: see drain_records.py."""
         return f"{self.of_node(node)}drain"
 
     def drained(self, node: str) -> str:
-        """How far the servers have come with that."""
+        """The progress of that request, as the servers report it."""
         return f"{self.of_node(node)}moved"
 
     def traits(self, node: str) -> str:
-        """What this node says of itself by its spec."""
+        """What this node publishes from its spec: see node_traits.py."""
         return f"{self.of_node(node)}traits"
 
     def refused_labels(self, node: str) -> str:
-        """Why it does not have a label that it has asked for."""
+        """Why this node has not been given a label that it has requested."""
         return f"{self.of_node(node)}refused-labels"
 
     def updates(self, node: str) -> str:
-        """What this node says of its updates."""
+        """This node's report of its updates: see update_records.py."""
         return f"{self.of_node(node)}updates"
 
     def timeline(self, node: str) -> str:
-        """What its last boot's time went into."""
+        """How long each part of this node's last boot took."""
         return f"{self.of_node(node)}timeline"
 
     def changes(self, node: str) -> str:
-        """The last changes of this node, for people."""
+        """The last changes of this node, as text for people."""
         return f"{self.of_node(node)}changes"
 
     def sketch(self, role: str) -> str:
-        """What a node of this role is like while it is well. Servers write it."""
+        """The digest of a healthy node of this role, for its peers. Servers write it."""
         return f"{self.prefix}worker/sketch" if role == "worker" else f"{self.prefix}servers-sketch"
 
     def offered_sketch(self, node: str) -> str:
-        """Where a worker puts its own, for a server to pass it on."""
+        """Where a worker writes its own digest, for a server to publish."""
         return f"{self.of_node(node)}sketch"
 
     def gone(self, node: str) -> str:
-        """For how long this node has been seen to be gone."""
+        """For how long this node has been observed to be gone."""
         return f"{self.prefix}gone/{node}"
 
     def first_request(self, node: str) -> str:
-        """Where a new worker asks for its token: whoever has workers' user-data can write there."""
+        """Where a new worker requests its token; anyone with workers' user-data can write it."""
         return f"{self.prefix}enrol/{node}"
 
     def next_request(self, node: str) -> str:
-        """Where a node asks for its next token: nobody else can write there."""
+        """Where a node requests its next token; nobody else can write there."""
         return f"{self.prefix}nodes/{node}/token"
 
     def engine_request(self, node: str) -> str:
-        """Where a worker asks for its Engine's certificate: nobody else can write there."""
+        """Where a worker requests its Engine's certificate; nobody else can write there."""
         return f"{self.prefix}nodes/{node}/engine"

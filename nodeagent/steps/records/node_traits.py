@@ -1,31 +1,33 @@
-"""What a node says of itself by its spec, in Consul at `nodes/NODE/traits`."""
+"""What a node publishes from its spec for the servers, in Consul at `nodes/NODE/traits`."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass
 
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.spec import value_types
 
 
 @dataclass(frozen=True)
 class Traits:
-    """The labels that a node would like to have, and whether it is one of a group."""
+    """The labels that a node requests, and whether it is one of a group of disposable workers."""
 
-    labels: Mapping[str, str] = field(default_factory=dict)
-    is_disposable: bool = False
+    labels: Mapping[str, str]
+    is_disposable: bool
 
     def dump(self) -> str:
-        return json.dumps(asdict(self), sort_keys=True)
+        """Return the record with sorted keys, because the text is compared with the stored one."""
+        return json.dumps(records.to_json(self), sort_keys=True)
 
     @classmethod
     def parse(cls, text: str) -> Traits | None:
-        """Read what `dump` returned; None for anything else, which a worker's root can write."""
-        try:
-            data = json_text.parse(text)
-            traits = cls(data["labels"], data["is_disposable"] is True)
-        except (ValueError, TypeError, KeyError):
+        """Read what `dump` returned; None for anything else, which root on a worker can write."""
+        traits = records.parse(cls, text)
+        if traits is None or value_types.labels_fault(traits.labels) is not None:
             return None
-        return traits if value_types.labels_fault(traits.labels) is None else None
+        return traits
+
+
+DEFAULT_TRAITS = Traits(labels={}, is_disposable=False)

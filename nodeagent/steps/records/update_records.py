@@ -1,162 +1,152 @@
-"""What nodes and servers write down about updates.
+"""The records that nodes and servers keep about updates.
 
-- `Work`: what nodeagent-update.service has found and done on this machine (`paths.UPDATES`).
-- `Report`: what a node tells the servers of it, in Consul at `nodes/NODE/updates`.
-- `Turn`: which node is updated now, in Consul at `worker/updates`, where servers alone can write.
+- `UpdateJobState`: what nodeagent-update.service has found and done here (`paths.UPDATES`).
+- `UpdateReport`: what a node reports of that to the servers, in Consul at `nodes/NODE/updates`.
+- `UpdateSlot`: which node is being updated, at `worker/updates`, where only servers can write.
 
-Each is JSON. A worker's root can write anything into its own report, so `Report.parse` takes
-nothing from it that would be more than a few short lines.
+Each is JSON. Root on a worker can write anything into that worker's report, so its texts are cut to
+a few short lines when it is read.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal
+from dataclasses import dataclass, field, replace
+from typing import Annotated
 
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.machine.terminal_text import one_line
 
-KEPT_UPDATES = 10
-_MAX_ITEMS = 100
-_LONGEST = 200  # characters of a sentence
+MAX_HISTORY_ENTRIES = 10
+_MAX_LINES = 100
+_MAX_LINE_LENGTH = 200
 
 
 @dataclass(frozen=True)
 class Update:
-    """One update of a machine, for people; times are in s since 1970."""
+    """One update of a machine, for `nodeagent timeline`; times are in s since 1970."""
 
-    turn: int
-    began: float
-    made: tuple[str, ...]  # such as `docker.io 26.1.5 to 28.5.2`
-    ended: float = 0.0  # 0: it goes on, or was interrupted
-    error: str = ""
+    slot_number: Annotated[int, records.Key("turn")]
+    began: Annotated[float, records.Key("began")]
+    made: Annotated[tuple[str, ...], records.Key("made")]  # such as `docker.io 26.1.5 to 28.5.2`
+    ended: Annotated[float, records.Key("ended")]  # 0: it is running, or was interrupted
+    error: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Work:
+    """What nodeagent-update.service knows of this machine. Nothing else writes the file."""
+
+    checked_at: Annotated[float, records.Key("looked")]  # for updates, in s since 1970
+    due: tuple[str, ...]
+    held: tuple[str, ...] = ()  # updates that are held back until the owner acts
+    stops_containers: bool  # installing the due updates does
+    trouble: Annotated[str, records.Key("trouble")]  # why the last check for updates failed
+    last_slot: Annotated[int, records.Key("turn")]  # the number of the last slot that it has used
+    check_serial: Annotated[int, records.Key("look")] = 0  # of the slot, as of the last check
+    # The id of the boot in which an update has made a reboot necessary; "" for none.
+    boot_needing_reboot: Annotated[str, records.Key("reboot_in")]
+    history: tuple[Update, ...]
+
+    def dump(self) -> str:
+        return records.dump(self) + "\n"
 
     @classmethod
-    def of(cls, data: Any) -> Update:
-        return cls(
-            turn=int(data["turn"]),
-            began=float(data["began"]),
-            made=_texts(data["made"]),
-            ended=float(data["ended"]),
-            error=_text(data["error"]),
+    def parse(cls, text: str | None) -> Work:
+        """Read what `dump` returned; NEVER_RUN for a file that is missing or damaged."""
+        state = records.parse(cls, text)
+        if state is None:
+            return NEVER_RUN
+        history = tuple(
+            replace(update, made=_short_lines(update.made), error=_short_line(update.error))
+            for update in state.history
+        )
+        return replace(
+            state,
+            due=_short_lines(state.due),
+            held=_short_lines(state.held),
+            trouble=_short_line(state.trouble),
+            history=history,
+        )
+
+
+NEVER_RUN = Work(
+    checked_at=0.0,
+    due=(),
+    stops_containers=False,
+    trouble="",
+    last_slot=0,
+    boot_needing_reboot="",
+    history=(),
+)
+
+
+@dataclass(frozen=True)
+class UpdateReport:
+    """What a node reports of its updates to the servers."""
+
+    due: tuple[str, ...]
+    stops_containers: bool
+    is_window_open: Annotated[bool, records.Key("is_open")]  # by the node's own clock
+    request: str  # set by `nodeagent update --now` on the node, to a new text each time
+    check_serial: Annotated[int, records.Key("look")]  # of the slot, as of the node's last check
+    finished_slot: Annotated[int, records.Key("ended")]  # the number of the last one that it ended
+    error: str  # why the update in that slot failed
+
+    def dump(self) -> str:
+        return records.dump(self)
+
+    @classmethod
+    def parse(cls, text: str) -> UpdateReport | None:
+        """Read what `dump` returned; None for anything else."""
+        report = records.parse(cls, text)
+        if report is None:
+            return None
+        return replace(
+            report,
+            due=_short_lines(report.due),
+            request=_short_line(report.request),
+            error=_short_line(report.error),
         )
 
 
 @dataclass(frozen=True)
-class Work:
-    """What nodeagent-update.service knows of this machine; it alone writes the file."""
-
-    looked: float = 0.0  # when it last looked for updates, in s since 1970
-    due: tuple[str, ...] = ()
-    held: tuple[str, ...] = ()  # what only a word of the owner's would bring
-    stops_containers: bool = False  # while they are made
-    trouble: str = ""  # why it could not look
-    turn: int = 0  # the last turn that it has made use of
-    look: int = 0  # the last `Turn.look` that it has followed
-    reboot_in: str = ""  # the id of the boot that has to end for an update; "": none has
-    history: tuple[Update, ...] = ()
-
-    def dump(self) -> str:
-        return json.dumps(asdict(self)) + "\n"
-
-    @classmethod
-    def parse(cls, text: str | None) -> Work:
-        """Read what `dump` returned; a file that cannot be understood counts as none."""
-        try:
-            data = json_text.parse(text or "")
-            return cls(
-                looked=float(data["looked"]),
-                due=_texts(data["due"]),
-                held=_texts(data.get("held", ())),
-                stops_containers=data["stops_containers"] is True,
-                trouble=_text(data["trouble"]),
-                turn=int(data["turn"]),
-                look=int(data.get("look", 0)),
-                reboot_in=str(data["reboot_in"]),
-                history=tuple(map(Update.of, data["history"])),
-            )
-        except (ValueError, TypeError, KeyError, AttributeError):
-            return cls()
-
-
-@dataclass(frozen=True)
-class Report:
-    """What a node says of its updates."""
-
-    due: tuple[str, ...] = ()
-    stops_containers: bool = False
-    is_open: bool = False  # whether its own clock is in the window
-    request: str = ""  # of `nodeagent update --now` there: another text each time
-    look: int = 0  # the last `Turn.look` that it has followed
-    ended: int = 0  # the last turn that is over for it
-    error: str = ""  # why it failed
-
-    def dump(self) -> str:
-        return json.dumps(asdict(self))
-
-    @classmethod
-    def parse(cls, text: str) -> Report | None:
-        """Read what `dump` returned; None for anything else."""
-        try:
-            data = json_text.parse(text)
-            return cls(
-                due=_texts(data["due"]),
-                stops_containers=data["stops_containers"] is True,
-                is_open=data["is_open"] is True,
-                request=_text(data["request"]),
-                look=int(data["look"]),
-                ended=int(data["ended"]),
-                error=_text(data["error"]),
-            )
-        except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
-            return None
-
-
-Phase = Literal[
-    "",  # it is nobody's turn
-    "drain",  # the tasks of the node are moved to others
-    "update",  # the node updates itself, and is rebooted if it needs that
-    "return",  # it gets its tasks back, and the services what they lack
-    "failed",  # nobody else goes on before somebody has looked at it
-]
-
-
-@dataclass(frozen=True)
 class Turn:
-    """Whose turn it is to be updated, and how far that has come."""
+    """Which node is being updated, and how far that has come. The phases are:
 
-    number: int = 0  # of the present turn, or the last one
+    - "": the slot is free.
+    - `drain`: the node's tasks are moved to other nodes.
+    - `update`: the node updates itself, and reboots if necessary.
+    - `return`: the node gets its availability back, and the services their missing tasks.
+    - `failed`: no other node is updated until an operator requests updates again.
+    """
+
+    number: int = 0  # of the current slot, or of the last one
     node: str = ""
-    phase: Phase = ""
-    since: float = 0.0  # when the turn began, in s since 1970
-    availability: str = ""  # what the node had in the Swarm, and gets back; "": it was not drained
-    lacking: int = 0  # how many tasks the Swarm's services lacked before
-    trouble: str = ""  # why nobody else is updated
-    requests: Mapping[str, str] = field(default_factory=dict)  # those taken, by node
-    asking: tuple[str, ...] = ()  # the nodes whose requests have yet to be met
-    look: int = 0  # rises whenever all nodes are to look for updates
-    release: str = ""  # the newest nodeagent that a server has for all, as `VERSION SHA256`
+    phase: str = ""  # not a Literal: an unknown phase of a newer release must not free the slot
+    since: float = 0.0  # when the slot began, in s since 1970
+    availability: str = ""  # the node's in the Swarm, to be restored; "": it is not drained
+    missing_tasks: Annotated[int, records.Key("lacking")] = 0  # in the Swarm, when the slot began
+    trouble: Annotated[str, records.Key("trouble")] = ""  # why no other node is updated
+    requests: Mapping[str, str] = field(default_factory=dict)  # those accepted, by node
+    # The nodes whose requests have yet to be fulfilled.
+    requesting_nodes: Annotated[tuple[str, ...], records.Key("asking")] = ()
+    # Increased whenever all nodes are to check for updates.
+    check_serial: Annotated[int, records.Key("look")] = 0
+    release: str = ""  # the newest nodeagent that a server offers to all, as `VERSION SHA256`
 
     def dump(self) -> str:
-        return json.dumps(asdict(self))
+        return records.dump(self)
 
     @classmethod
     def parse(cls, text: str) -> Turn:
-        """Read what `dump` returned, of any release; anything else counts as no turn."""
-        try:
-            data = json_text.parse(text or "{}")
-            known = {key.name: data[key.name] for key in fields(cls) if key.name in data}
-            known["asking"] = tuple(known.get("asking", ()))
-            return cls(**known)
-        except (ValueError, TypeError, AttributeError):
-            return cls()
+        """Read what `dump` returned, in any release; anything else counts as a free slot."""
+        return records.parse(cls, text) or cls()
 
 
-def _text(value: Any) -> str:
-    return one_line(str(value)[:_LONGEST])
+def _short_line(text: str) -> str:
+    return one_line(text[:_MAX_LINE_LENGTH])
 
 
-def _texts(values: Sequence[Any]) -> tuple[str, ...]:
-    return tuple(_text(value) for value in list(values)[:_MAX_ITEMS])
+def _short_lines(texts: Sequence[str]) -> tuple[str, ...]:
+    return tuple(_short_line(text) for text in texts[:_MAX_LINES])
