@@ -1,17 +1,19 @@
-"""New options of the Engine are on trial until it has been seen to run with them.
+"""Changes daemon.json, and rolls back if the Engine does not run with the new options.
 
-A change of daemon.json is a transaction over several rounds:
+New options are unconfirmed until the Engine has been seen to run with them. A change is a
+transaction over several rounds:
 
-1. `begin`: the Engine's own program is asked about the new file before it is written. Then the file
-   that works and the new options are recorded, the new file is written, and a reload or restart is
-   noted as due.
-2. `follow`: the Engine takes the file over and is asked what it runs with. If it shows the new
-   options, the trial is over.
-3. `way_back`: after any trouble until then, the old file comes back, and the same attempt is not
-   made again until the spec, the file or the Engine's version is another.
+1. `begin_change`: dockerd validates the new file before it is written. Then the working file and
+   the new options are recorded, a reload or restart is marked as pending, and the new file is
+   written.
+2. `activate_file`: the Engine reads the file and is asked which options it runs with. If it shows
+   the new ones, they are confirmed.
+3. `roll_back`: after any failure until then, the old file is restored. The same attempt is not
+   repeated until the spec, the file or the Engine's version changes.
 
-A kill may come between any two changes, so each round decides from what stands on disk: the
-`Record` says what was done to daemon.json, and `Pending` what the Engine has yet to do.
+The agent can be killed between any two changes, so each round decides from what is on disk: the
+record in `paths.ENGINE_RECORD` says what was done to daemon.json, and `PendingAction` what the
+Engine has yet to do.
 """
 
 from __future__ import annotations
@@ -42,46 +44,46 @@ from nodeagent.steps.engine.engine_state import QUIET_LINE, EngineState, Pending
 RELOAD_DEADLINE_S = 10.0
 
 
-# -- a new file
+# -- writing a new file
 
 
-def begin(state: EngineState, record: Record, merged: Options) -> Plan:
-    """Put new options on trial: `merged`, in place of those that are in daemon.json now."""
+def begin_change(state: EngineState, record: Record, merged: Options) -> Plan:
+    """Validate the options `merged`, and write them to daemon.json as unconfirmed."""
     text = engine_options.dump(merged)
-    if record.refused == _attempt(state, text):
-        return _stay_with_good_file(state, record)
+    if record.refused == _attempt_digest(state, text):
+        return _keep_last_good_file(state, record)
     if state.candidate != text:
         return change(WriteFile(paths.OPTIONS_CANDIDATE, text, 0o600))
-    if state.verdict:
+    if state.validation_error:
         return block(
             f"the Engine refuses {paths.DAEMON_JSON} with the options of {paths.SPEC}, so nothing "
-            f"was changed: {state.verdict}",
+            f"was changed: {state.validation_error}",
             fix=f"edit engine in {paths.SPEC} or {paths.DAEMON_JSON}",
         )
-    if _was_never_read(state, record, merged):
+    if _is_reverted_before_restart(state, record, merged):
         ended = record.without_trial()
-        as_before = replace(ended, options=record.kept, before={})
+        reverted = replace(ended, options=record.kept, before={})
         return change(
-            restore(record),
-            note(as_before),
+            _restore_good_file(record),
+            _write_record(reverted),
             RemoveFile(paths.ENGINE_RESTART_PENDING),
         )
-    return _write(state, record, merged)
+    return _write_new_file(state, record, merged)
 
 
-def _attempt(state: EngineState, text: str) -> str:
-    """Return the digest of an attempt: this Engine, its file now, and the new file's text."""
+def _attempt_digest(state: EngineState, text: str) -> str:
+    """Return the digest of an attempt: the Engine's version, the current file and the new text."""
     return engine_options.digest(state.daemon_json, text, state.version)
 
 
-def _stay_with_good_file(state: EngineState, record: Record) -> Plan:
-    """These options have failed before: have the Engine run with the last good ones, and say so."""
-    plan = follow(state, record)
+def _keep_last_good_file(state: EngineState, record: Record) -> Plan:
+    """These options have failed before: have the Engine run with the last good ones, and block."""
+    plan = activate_file(state, record)
     if not plan.is_done:
         return plan
     if not record.blames_options:  # then they may be tried again
         without_refusal = replace(record, refused="", words="", is_open=False)
-        return change(note(without_refusal))
+        return change(_write_record(without_refusal))
     return block(
         f"the Engine is back on its last good options, because it does not run with those of "
         f"{paths.SPEC}: {record.words}",
@@ -90,88 +92,87 @@ def _stay_with_good_file(state: EngineState, record: Record) -> Plan:
     )
 
 
-def _was_never_read(state: EngineState, record: Record, merged: Options) -> bool:
-    """Whether the file on trial is taken back before the Engine has read it.
+def _is_reverted_before_restart(state: EngineState, record: Record, merged: Options) -> bool:
+    """Whether the spec reverts the unconfirmed file before the Engine has read it.
 
-    It has then run with the good file all the while, and needs no restart. In a classic Swarm the
-    restart may be due for the certificate of its port, too.
+    The Engine has then run with the good file all along, and needs no restart. This does not apply
+    in a classic Swarm, where the restart may also be pending for the certificate of its port.
     """
     if state.mode.is_classic or not state.unit.is_active:
         return False
-    if not is_on_trial(state, record):
+    if not _is_file_unconfirmed(state, record):
         return False
-    due = state.due
-    if due is None or due.kind != "restart":
+    action = state.pending_action
+    if action is None or action.kind != "restart":
         return False
-    if not due.at_s or state.is_restarted:
+    if not action.at_s or state.is_restarted:
         return False
     good_options = engine_options.parse(record.good)
     return engine_options.is_same(good_options, merged)
 
 
-def _write(state: EngineState, record: Record, merged: Options) -> Plan:
-    """Write the new file. The record comes first: a kill in between leaves the old file."""
+def _write_new_file(state: EngineState, record: Record, merged: Options) -> Plan:
+    """Write the new file. The record comes first, so a kill in between leaves the old file."""
     changes: list[Change] = []
     if state.record is None and state.daemon_json is not None:
         changes.append(WriteFile(paths.ORIGINAL_DAEMON_JSON, state.daemon_json, 0o600))
-    trial = _trial_record(state, record, merged)
-    changes.append(note(trial))
-    if _needs_no_restart(state, merged):
-        changes.append(pend("reload", state))
+    changes.append(_write_record(_unconfirmed_record(state, record, merged)))
+    if _is_reload_enough(state, merged):
+        changes.append(mark_pending("reload", state))
     else:
-        changes.append(restart_is_due())
+        changes.append(mark_restart_pending())
     text = engine_options.dump(merged)
     changes.append(WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
     changes.append(RemoveFile(paths.OPTIONS_CANDIDATE))
     return change(*changes)
 
 
-def _trial_record(state: EngineState, record: Record, merged: Options) -> Record:
-    """Return the record for a new file.
+def _unconfirmed_record(state: EngineState, record: Record, merged: Options) -> Record:
+    """Return the record for a new, unconfirmed file.
 
-    Where another file is on trial already, the way back leads to the one that worked before both.
+    If the current file is unconfirmed too, a rollback restores the one that worked before both.
     """
     file_options = state.file_options
     flat_file = engine_options.flat(file_options)
-    ours_now: Options = {}
+    current_ours: Options = {}
     for key, value in flat_file.items():
         if record.is_ours(key, value):
-            ours_now[key] = value
+            current_ours[key] = value
 
-    kept = ours_now
+    kept = current_ours
     good = state.daemon_json
-    if is_on_trial(state, record):
+    if _is_file_unconfirmed(state, record):
         kept = record.kept
         good = record.good
     text = engine_options.dump(merged)
     return Record(
         options=engine_options.ours(merged, file_options, record),
-        before=ours_now,
+        before=current_ours,
         kept=kept,
         good=good,
         trial=engine_options.digest(text),
-        attempt=_attempt(state, text),
+        attempt=_attempt_digest(state, text),
         since=record.since,
     )
 
 
-def _needs_no_restart(state: EngineState, merged: Options) -> bool:
-    """Whether the Engine can take the new file over while it runs."""
-    if awaits_restart(state.due) or not state.unit.is_active:
+def _is_reload_enough(state: EngineState, merged: Options) -> bool:
+    """Whether the running Engine can apply the new file without a restart."""
+    if awaits_restart(state.pending_action) or not state.unit.is_active:
         return False
-    # Somebody has put another file in the place of the one that it has started with. In a classic
-    # Swarm his reload would have ended its heartbeat, which only a restart brings back.
-    has_started_with_it = state.ran == run_record(state, merged)
+    # Somebody may have replaced the file that the Engine started with. In a classic Swarm, a reload
+    # of theirs would have stopped the Engine's heartbeat, which only a restart resumes.
+    has_started_with_it = state.confirmed_run == run_digest(state, merged)
     if has_started_with_it and not state.mode.is_classic:
         return True
     may_have_store = state.has_store or state.info is None
     return engine_options.is_reloadable(state.file_options, merged, has_store=may_have_store)
 
 
-def way_back(state: EngineState, record: Record) -> Plan:
-    """The Engine does not run with the file on trial: put the good one back, and remember."""
-    if is_on_trial(state, record):
-        return change(restart_is_due(), restore(record))
+def roll_back(state: EngineState, record: Record) -> Plan:
+    """The Engine does not run with the unconfirmed file: restore the good one, then record why."""
+    if _is_file_unconfirmed(state, record):
+        return change(mark_restart_pending(), _restore_good_file(record))
     refused = Record(
         options=record.kept,
         good=record.good,
@@ -179,86 +180,91 @@ def way_back(state: EngineState, record: Record) -> Plan:
         words=record.fault,
         since=0.0,  # the good options have yet to show that they work
     )
-    return change(note(refused))
+    return change(_write_record(refused))
 
 
-def restore(record: Record) -> Change:
-    """Put back the file that the Engine ran with before the trial."""
+def _restore_good_file(record: Record) -> Change:
+    """Restore the file that the Engine ran with before the change."""
     if record.good is None:
         return RemoveFile(paths.DAEMON_JSON)
     return WriteFile(paths.DAEMON_JSON, record.good, KEEP_MODE)
 
 
-# -- the file that is there
+# -- activating the current file
 
 
-def follow(state: EngineState, record: Record) -> Plan:
-    """The file is right: have the Engine run with it, and see that it does."""
+def activate_file(state: EngineState, record: Record) -> Plan:
+    """daemon.json is right: have the Engine run with it, and verify that it does."""
     return (
-        _settle_notes(state, record)
-        or _judge_start(state, record)
+        _repair_pending_marker(state, record)
+        or _handle_failed_start(state, record)
         or _start_unit(state)
-        or _take_over(state, record)
+        or _reload_or_restart(state, record)
         or _wait_for_answer(state)
-        or _compare(state, record)
-        or _remember(state, record)
-        or _done(state, record)
+        or _verify_options(state, record)
+        or _confirm_options(state, record)
+        or _done_with_summary(state, record)
     )
 
 
-def _settle_notes(state: EngineState, record: Record) -> Plan | None:
-    """Complete what a kill has left half noted."""
-    due = state.due
-    if due is None and state.pending is not None:
-        return change(RemoveFile(paths.ENGINE_RESTART_PENDING))  # an earlier version's
-    if due is None or due.at_s:
+def _repair_pending_marker(state: EngineState, record: Record) -> Plan | None:
+    """Complete or remove a `PendingAction` that a kill has left half written, if there is one."""
+    action = state.pending_action
+    if action is None and state.pending is not None:
+        return change(RemoveFile(paths.ENGINE_RESTART_PENDING))  # an earlier release wrote it
+    if action is None or action.at_s:
         return None
-    if record.trial and not is_on_trial(state, record):  # the file could never be written
+    if record.trial and not _is_file_unconfirmed(state, record):  # the file could never be written
         ended = record.without_trial()
-        as_before = replace(ended, options=record.before)
-        return change(note(as_before), RemoveFile(paths.ENGINE_RESTART_PENDING))
-    return change(pend("restart", state))
+        reverted = replace(ended, options=record.before)
+        return change(_write_record(reverted), RemoveFile(paths.ENGINE_RESTART_PENDING))
+    return change(mark_pending("restart", state))
 
 
-def _judge_start(state: EngineState, record: Record) -> Plan | None:
-    """Decide what a failed or endless start says of the options; None where there is none."""
-    if state.is_stuck:
-        return network_db.renew(state.store, state.networks, is_aside=state.is_aside)
-    is_silent = state.info is None and state.is_late
+def _handle_failed_start(state: EngineState, record: Record) -> Plan | None:
+    """Decide whether the options are to blame for a failed or hanging start.
+
+    Returns None if the start has not failed, or nothing follows from it for the options.
+    """
+    if state.has_broken_network_db:
+        return network_db.plan_reset(
+            state.network_db_path, state.networks, is_moved_away=state.is_network_db_moved
+        )
+    is_unresponsive = state.info is None and state.is_start_overdue
     if not state.has_read_file:  # then this start says nothing about the new file
         may_interrupt = bool(record.refused) or not state.unit.is_active
-        if state.is_down or (is_silent and may_interrupt):
-            return change(_restart())
+        if state.is_down or (is_unresponsive and may_interrupt):
+            return change(_restart_engine())
 
-    noted_s = state.due.at_s if state.due else 0.0
-    is_overdue = state.now_s - noted_s > state.deadline_s
-    if not (state.is_down or (is_silent and is_overdue)):
+    pending_since_s = state.pending_action.at_s if state.pending_action else 0.0
+    is_overdue = state.now_s - pending_since_s > state.deadline_s
+    if not (state.is_down or (is_unresponsive and is_overdue)):
         return None
-    if state.has_read_file and is_on_trial(state, record):
-        fault = _last_words(state.journal) or f"no answer within {state.deadline_s:.0f} s"
+    if state.has_read_file and _is_file_unconfirmed(state, record):
+        fault = _exit_reason(state.journal) or f"no answer within {state.deadline_s:.0f} s"
         failed = replace(record, fault=fault)
-        return change(note(failed))
+        return change(_write_record(failed))
     is_back_on_good_file = bool(record.refused) and not record.since
     if is_back_on_good_file and not record.is_open:  # and does not run with that either
-        open_question = replace(record, is_open=True)
-        return change(note(open_question))
+        inconclusive = replace(record, is_open=True)
+        return change(_write_record(inconclusive))
     return None
 
 
 def _start_unit(state: EngineState) -> Plan | None:
     """Have the Engine's unit run, now and after a reboot."""
     if state.unit.active == "failed":
-        sentence = "docker.service fails to start"
-        reason = _last_words(state.journal)
+        problem = "docker.service fails to start"
+        reason = _exit_reason(state.journal)
         if reason:
-            sentence = f"{sentence}: {reason}"
+            problem = f"{problem}: {reason}"
         return block(
-            sentence,
+            problem,
             fix="journalctl -u docker.service, correct the error, then systemctl reset-failed "
             "docker.service; systemctl restart docker.service",
         )
     if state.unit.active == "activating":
-        return wait("docker.service to start")  # interrupted in its start, it may break its store
+        return wait("docker.service to start")  # interrupting that can corrupt its network database
     if not state.unit.is_active:
         return change(StartUnit(paths.ENGINE_UNIT))
     if state.unit.enabled == "disabled":
@@ -266,142 +272,147 @@ def _start_unit(state: EngineState) -> Plan | None:
     return None
 
 
-def _take_over(state: EngineState, record: Record) -> Plan | None:
-    """Have a running Engine read the new file, by a reload or by a restart.
+def _reload_or_restart(state: EngineState, record: Record) -> Plan | None:
+    """Have a running Engine read the new file, by a reload or by a restart; None if it has.
 
-    One that belongs to a Swarm is left to the step `restart`, which restarts one Engine at a time.
+    A member of a Swarm is left to the step `restart`, which restarts one Engine at a time.
     """
-    due = state.due
-    if due is None or state.has_read_file:
+    action = state.pending_action
+    if action is None or state.has_read_file:
         return None
-    if due.kind == "reload":
-        return _reload(state, record)
-    if record.refused:  # the way back does not wait
-        return change(_restart())
+    if action.kind == "reload":
+        return _plan_reload(state, record)
+    if record.refused:  # a rollback does not wait for the restart lock
+        return change(_restart_engine())
     if state.info is None:
         return wait("docker.service to answer on its socket")
-    if _is_in_use(state, state.info.swarm):
-        return _done(state, record, "; new options wait for a restart")
-    return change(_restart())
+    if _is_swarm_member(state, state.info.swarm):
+        return _done_with_summary(state, record, "; new options wait for a restart")
+    return change(_restart_engine())
 
 
-def _reload(state: EngineState, record: Record) -> Plan:
-    """Have the Engine take over its file without a restart, if this one can."""
-    if state.ran and state.unit.invocation not in state.ran:
-        return change(pend("restart", state))  # somebody has restarted it, with another file
+def _plan_reload(state: EngineState, record: Record) -> Plan:
+    """Reload the Engine, or mark a restart as pending where a reload would not work."""
+    if state.confirmed_run and state.unit.invocation not in state.confirmed_run:
+        # Somebody has restarted it, with another file.
+        return change(mark_pending("restart", state))
     info = state.info
     if info is not None and engine_options.loses_dns_in_reload(info.version):
-        has_started_with_file = state.ran == run_record(state, state.file_options)
-        mismatch = _mismatch(state, record, info)
+        has_started_with_file = state.confirmed_run == run_digest(state, state.file_options)
+        mismatch = _first_mismatch(state, record, info)
         if has_started_with_file and mismatch is None:
-            return change(pend("reloaded", state))  # there is nothing to take over
-        return change(pend("restart", state))
+            return change(mark_pending("reloaded", state))  # there is nothing to reload
+        return change(mark_pending("restart", state))
     reload = ReloadUnit(paths.ENGINE_UNIT, f"{paths.DAEMON_JSON} changed")
-    return change(reload, pend("reloaded", state))
+    return change(reload, mark_pending("reloaded", state))
 
 
 def _wait_for_answer(state: EngineState) -> Plan | None:
     if state.info is not None:
         return None
-    if state.trouble:  # its containers are the owner's, who restarts it
+    if state.query_error:  # a restart stops the owner's containers, so it is left to them
         return wait(
-            f"docker.service: {state.trouble}; if that lasts: systemctl restart docker.service"
+            f"docker.service: {state.query_error}; if that lasts: systemctl restart docker.service"
         )
     return wait("docker.service to answer on its socket")
 
 
-def _compare(state: EngineState, record: Record) -> Plan | None:
-    """Judge options that the running Engine shows otherwise than daemon.json has them."""
+def _verify_options(state: EngineState, record: Record) -> Plan | None:
+    """Handle options that the running Engine shows differently from daemon.json; else None."""
     assert state.info is not None
-    mismatch = _mismatch(state, record, state.info)
+    mismatch = _first_mismatch(state, record, state.info)
     if mismatch is None:
         return None
     if _has_just_reloaded(state):
         return wait("the Engine to show its new options")
-    if is_on_trial(state, record):
+    if _is_file_unconfirmed(state, record):
         failed = replace(record, fault=mismatch.message)
-        return change(note(failed))
+        return change(_write_record(failed))
     return block(mismatch.message, fix=mismatch.fix)
 
 
 def _has_just_reloaded(state: EngineState) -> bool:
-    due = state.due
-    if due is None or due.kind != "reloaded":
+    action = state.pending_action
+    if action is None or action.kind != "reloaded":
         return False
-    return state.now_s - due.at_s < RELOAD_DEADLINE_S
+    return state.now_s - action.at_s < RELOAD_DEADLINE_S
 
 
-def _remember(state: EngineState, record: Record) -> Plan | None:
-    """Write down that the Engine runs with this file, and clear away what that took."""
-    has_something_to_prove = bool(record.options or record.refused)
-    has_no_date = has_something_to_prove and not record.since
-    if record.trial or has_no_date:
+def _confirm_options(state: EngineState, record: Record) -> Plan | None:
+    """Record that the Engine runs with this file, and remove the markers; None if that is done."""
+    needs_confirmation = bool(record.options or record.refused)
+    is_undated = needs_confirmation and not record.since
+    if record.trial or is_undated:
         ended = record.without_trial()
-        proved = replace(ended, since=state.wall_s)
-        return change(note(proved))
+        confirmed = replace(ended, since=state.wall_s)
+        return change(_write_record(confirmed))
     if state.store_missed and state.store_ready:
-        # Containers whose network was not there are started by the Engine's next start alone.
-        return change(pend("restart", state), RemoveFile(paths.STORE_MISSED))
+        # Containers whose network was missing are started only when the Engine starts again.
+        return change(mark_pending("restart", state), RemoveFile(paths.STORE_MISSED))
     if state.pending is not None:
         return change(RemoveFile(paths.ENGINE_RESTART_PENDING))
-    run = run_record(state, state.file_options)
-    if record.options and state.ran != run:
+    run = run_digest(state, state.file_options)
+    if record.options and state.confirmed_run != run:
         return change(WriteFile(paths.ENGINE_RAN, run, 0o600))
     return None
 
 
-# -- notes on disk, and what they say
+# -- the record and the markers on disk
 
 
-def note(record: Record) -> Change:
-    """Write down what was done to daemon.json."""
+def _write_record(record: Record) -> Change:
+    """Record what was done to daemon.json."""
     return WriteFile(paths.ENGINE_RECORD, record.dump(), 0o600)
 
 
-def pend(kind: str, state: EngineState) -> Change:
-    """Write down what the Engine has yet to do; see Pending."""
+def mark_pending(kind: str, state: EngineState) -> Change:
+    """Write a `PendingAction` of this kind, with the current time."""
     pending = Pending(kind, state.now_s)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
-def restart_is_due() -> Change:
-    """As `pend`, before the change that needs it; the node restarts in its turn."""
+def mark_restart_pending() -> Change:
+    """Mark a restart as pending, with no time yet; this precedes the change that requires it.
+
+    In a Swarm, the step `restart` carries it out once the node holds the restart lock.
+    """
     pending = Pending("restart", 0)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
-def _restart() -> Change:
+def _restart_engine() -> Change:
     return RestartUnit(paths.ENGINE_UNIT, f"{paths.DAEMON_JSON} changed")
 
 
-def run_record(state: EngineState, options: Options) -> str:
-    """Return the text that says with which options this run of the Engine has started, or which it
-    has taken over since.
+def run_digest(state: EngineState, options: Options) -> str:
+    """Return the text of paths.ENGINE_RAN: the options' digest and the unit's invocation id.
+
+    It says which options this run of the Engine has started with, or has reloaded since.
     """
     text = json.dumps(options, sort_keys=True)
     return f"{engine_options.digest(text)} {state.unit.invocation}\n"
 
 
-def is_on_trial(state: EngineState, record: Record) -> bool:
-    """Whether daemon.json is the file that the Engine has yet to be seen to run with."""
+def _is_file_unconfirmed(state: EngineState, record: Record) -> bool:
+    """Whether daemon.json is a new file that the Engine has not yet been seen to run with."""
     if not record.trial:
         return False
     return record.trial == engine_options.digest(state.daemon_json)
 
 
-def _is_in_use(state: EngineState, swarm: SwarmInfo) -> bool:
-    """Whether the Engine belongs to a Swarm, so that others have to be thought of.
+def _is_swarm_member(state: EngineState, swarm: SwarmInfo) -> bool:
+    """Whether the Engine belongs to a Swarm, so that its restart has to be coordinated.
 
-    One that is to leave a classic Swarm belongs to none: the next step would wait for its restart.
+    One that is to leave a classic Swarm does not count: the next step would wait for its restart.
     """
     is_in_classic = state.mode.is_classic and state.has_store
     return is_in_classic or swarm.state != "inactive"
 
 
-def _last_words(journal: tuple[str, ...]) -> str:
-    """Return why the Engine ended.
+def _exit_reason(journal: tuple[str, ...]) -> str:
+    """Return the line of the journal that says why the Engine exited; "" for none.
 
-    It says that in plain text; one of its threads may log a line after that.
+    dockerd prints the reason as plain text, and one of its threads may log a line after that.
     """
     crash = dockerd_flags.crash_in(journal)
     if crash:
@@ -416,7 +427,7 @@ def _last_words(journal: tuple[str, ...]) -> str:
     return ""
 
 
-# -- what the running Engine shows of itself
+# -- comparing the running Engine with daemon.json
 
 
 @dataclass(frozen=True)
@@ -428,13 +439,13 @@ class _Mismatch:
 
     @property
     def fix(self) -> str:
-        """A flag is the likely reason: it is not in daemon.json, and the Engine goes by it."""
+        """The likely cause is a command-line flag, which applies on top of daemon.json."""
         find_flag = f"systemctl cat docker.service; look for --{self.option}"
         return f"{find_flag}; then systemctl restart docker.service"
 
 
-def _mismatch(state: EngineState, record: Record, info: EngineInfo) -> _Mismatch | None:
-    """Return the first option that the Engine shows otherwise than daemon.json has it."""
+def _first_mismatch(state: EngineState, record: Record, info: EngineInfo) -> _Mismatch | None:
+    """Return the first option that the Engine shows differently from daemon.json."""
     mismatch = _swarm_mismatch(state, info)
     if mismatch is not None:
         return mismatch
@@ -442,7 +453,7 @@ def _mismatch(state: EngineState, record: Record, info: EngineInfo) -> _Mismatch
 
 
 def _swarm_mismatch(state: EngineState, info: EngineInfo) -> _Mismatch | None:
-    """Return the option with which this Engine cannot be in a Swarm of its own kind."""
+    """Return an option that is not from daemon.json and keeps the Engine out of Swarm mode."""
     if state.mode.is_classic:
         return None
     file_options = state.file_options
@@ -483,14 +494,14 @@ def _option_mismatch(state: EngineState, record: Record, info: EngineInfo) -> _M
     return None
 
 
-def _done(state: EngineState, record: Record, suffix: str = "") -> Plan:
+def _done_with_summary(state: EngineState, record: Record, suffix: str = "") -> Plan:
     """Report the Engine's version and log driver, and containers that keep older log settings."""
     driver = ""
     if state.info is not None:
         shown_options = state.info.options
         driver = str(shown_options.get("log-driver", ""))
     summary = f"Docker Engine {state.version}, logs {driver}{suffix}"
-    containers = _with_older_log_settings(state, record, driver)
+    containers = _containers_with_older_log_settings(state, record, driver)
     if not containers:
         return done(summary)
     names = ", ".join(containers[:3])
@@ -500,8 +511,10 @@ def _done(state: EngineState, record: Record, suffix: str = "") -> Plan:
     return done(summary, detail=detail, code="older-log-settings")
 
 
-def _with_older_log_settings(state: EngineState, record: Record, driver: str) -> list[str]:
-    """Return the containers that were made before our options, and log in another way."""
+def _containers_with_older_log_settings(
+    state: EngineState, record: Record, driver: str
+) -> list[str]:
+    """Return the containers that were created before our options, and have other log settings."""
     our_opts = engine_options.log_opts(record.options)
     containers: list[str] = []
     for name, log in state.logs:

@@ -1,8 +1,8 @@
-"""What the step `engine` knows of the user's Engine before it decides.
+"""Observes the user's Engine for the step `engine`.
 
-`observe` reads everything into one `EngineState`, in an order that matters: the Engine itself is
-asked only while its unit is active, for its socket would start it; and its journal is read only
-when it does not run. `engine` and `engine_trial` decide from that state alone.
+`observe` reads everything into one `EngineState`, in an order that matters. The Engine itself is
+queried only while its unit is active, because socket activation would start it, and its journal is
+read only when it does not run. `step.py` and `config_rollback.py` decide from that state alone.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from nodeagent.steps.node import dns
 from nodeagent.steps.swarm import mode, overlay_mtu
 from nodeagent.steps.swarm.mode import Mode
 
-# How long an Engine may take to start with new options before the old ones come back. One with a
-# thousand containers needs the better part of a minute; so does one whose logs go to a server that
-# is away. One that has its networks in a Consul without a leader takes 100 s (moby libnetwork, 14
-# calls of 7 s), after it was held for `before_engine.LONGEST_S`.
+# How long an Engine may take to start with new options before they are rolled back. One with a
+# thousand containers needs most of a minute, and so does one whose log server is unreachable. One
+# that keeps its networks in a Consul without a leader takes 100 s (moby libnetwork, 14 calls of
+# 7 s), after agent/wait_for_cluster_store.py has delayed it for up to a minute.
 START_DEADLINE_S = 90.0
 START_WITH_STORE_DEADLINE_S = 240.0
 
-# An Engine that hangs does nothing; one that is at work all the while has a slow machine, and each
-# second of a CPU that it used gives it some more. (Emulated, it starts in two minutes.)
-WORK_IS_WORTH = 5
-LONGEST_WORK_S = 900.0
+# An Engine that hangs uses no CPU time. One that keeps using it is on a slow machine, so its
+# deadline is extended. (Under emulation, it takes two minutes to start.)
+EXTRA_S_PER_CPU_S = 5
+MAX_EXTRA_S = 900.0
 
 # Lines of the Engine's journal that are read after a failed start. 20.10 writes about sixty at each
 # start, and systemd starts it again and again.
 JOURNAL_LINES = 200
 
 # dockerd's lines in the journal: the first one of each start (moby cmd/dockerd/daemon.go), and
-# those that tell of no trouble.
+# those that report no problem.
 FIRST_LINE = 'msg="Starting up"'
 QUIET_LINE = re.compile(r"level=(info|debug|trace) ")
 
@@ -50,12 +50,12 @@ DOCKER_SNAP = "snap.docker.dockerd.service"
 
 @dataclass(frozen=True)
 class Pending:
-    """A change of daemon.json that the Engine has yet to take over.
+    """The reload or restart that the Engine needs after a change of daemon.json.
 
-    It is kept on disk, because a kill can come at any time. `kind` is `restart` or `reload` for
-    what is still to be done, and `reloaded` for what was done. `at_s` is the monotonic clock's. A
-    restart is noted before the file is written, with 0, and again after it: an Engine that systemd
-    starts between the two has read the old file.
+    It is kept on disk, because the agent can be killed at any time. `kind` is `restart` or `reload`
+    while that is still to be done, and `reloaded` after a reload. `at_s` is by the monotonic clock.
+    A restart is marked before the file is written, with 0, and again afterwards: an Engine that
+    systemd starts between the two has read the old file.
     """
 
     kind: str
@@ -63,7 +63,7 @@ class Pending:
 
     @classmethod
     def parse(cls, text: str | None) -> Pending | None:
-        """Return the record; None for no text, and for one of an earlier version's."""
+        """Return the action in a marker's text; None for no text, or that of an earlier release."""
         match = re.fullmatch(r"(restart|reload|reloaded) ([0-9]{1,11}([.][0-9]*)?)\n", text or "")
         if match is None:
             return None
@@ -81,32 +81,32 @@ def awaits_restart(pending: Pending | None) -> bool:
 
 @dataclass(frozen=True)
 class EngineState:
-    """The Engine's unit, its program, its files, and what it says of itself while it runs."""
+    """The Engine's unit, its program, its files, and what it reports while it runs."""
 
     unit: Unit
     info: EngineInfo | None  # None while it does not answer
     version: str  # of the installed program
     daemon_json: str | None
-    record: str | None  # the text of an engine_options.Record
-    pending: str | None  # the text of a Pending
+    record: str | None  # the text of paths.ENGINE_RECORD
+    pending: str | None  # the text of a `PendingAction`
     now_s: float = 0.0  # by the monotonic clock
     wall_s: float = 0.0  # since 1970
-    candidate: str | None = None  # a new daemon.json that the Engine's program is asked about
-    verdict: str = ""  # what it said against the candidate
+    candidate: str | None = None  # a new daemon.json for dockerd to validate
+    validation_error: str = ""  # why dockerd rejects the candidate
     has_consul: bool = True  # the program can keep its networks in Consul
     journal: tuple[str, ...] = ()  # after a failed start
-    networks: tuple[str, ...] = ()  # in the Engine's own store, if it cannot start with that
-    store: Path = Path()  # where it keeps them
-    is_aside: bool = False  # that store was taken away, and nothing is in its place yet
+    networks: tuple[str, ...] = ()  # in the network database, if the Engine cannot start with that
+    network_db_path: Path = Path()
+    is_network_db_moved: bool = False  # it was moved away, and there is no new one yet
     logs: tuple[tuple[str, LogSettings], ...] = ()  # of each container
     original: str | None = None  # the owner's daemon.json, before we first wrote it
-    dns: tuple[str, ...] = ()  # the servers that containers are to ask
+    dns: tuple[str, ...] = ()  # the DNS servers for containers
     mode: Mode = Mode("native")
-    address: str = ""  # this node's in the cluster's network; read for a classic Swarm alone
-    store_ready: bool = False  # there is a quorum, and the Engine's token is known to it
-    store_missed: bool = False  # the Engine has started without its store
-    ran: str = ""  # see engine_trial.run_record; "" before the Engine ran with a file of ours
-    trouble: str = ""  # with asking it, although its unit is active
+    address: str = ""  # this node's in the cluster's network; read only for a classic Swarm
+    store_ready: bool = False  # Consul has a quorum, and knows the Engine's token
+    store_missed: bool = False  # the Engine has started without its cluster store
+    confirmed_run: str = ""  # see `config_rollback.run_digest`; "" before a file of ours ran
+    query_error: str = ""  # why it does not answer, although its unit is active
     mtus: overlay_mtu.Mtus = overlay_mtu.Mtus()
     has_snap: bool = False  # Ubuntu's installer offers it, as an Engine with files of its own
 
@@ -116,23 +116,23 @@ class EngineState:
         return engine_options.parse(self.daemon_json)
 
     @property
-    def due(self) -> Pending | None:
-        """What the Engine has yet to do about daemon.json, or did and has yet to show."""
+    def pending_action(self) -> Pending | None:
+        """The reload or restart that the Engine still needs, or whose result is yet to be seen."""
         return Pending.parse(self.pending)
 
     @property
     def is_restarted(self) -> bool:
-        """Whether the restart that was due has happened."""
-        due = self.due
-        if due is None or due.kind != "restart":
+        """Whether the pending restart has happened."""
+        action = self.pending_action
+        if action is None or action.kind != "restart":
             return False
-        return self.unit.began_s > due.at_s
+        return self.unit.began_s > action.at_s
 
     @property
     def has_read_file(self) -> bool:
-        """Whether the Engine has read daemon.json as it is now, as far as the notes say."""
-        due = self.due
-        if due is None or due.kind == "reloaded":
+        """Whether the Engine has read the current daemon.json, as far as the marker shows."""
+        action = self.pending_action
+        if action is None or action.kind == "reloaded":
             return True
         return self.is_restarted
 
@@ -145,7 +145,7 @@ class EngineState:
 
     @property
     def is_down(self) -> bool:
-        """Whether it does not run and will not by itself: it failed, or does so again and again."""
+        """Whether it will not come up by itself: its unit has failed, or keeps restarting."""
         if self.unit.active == "failed":
             return True
         if self.unit.is_active or not self.journal:
@@ -153,16 +153,16 @@ class EngineState:
         return self.unit.restarts > 0
 
     @property
-    def is_stuck(self) -> bool:
-        """Whether it fails over its own store of networks, and will for good."""
-        return self.is_down and network_db.is_blamed(self.journal)
+    def has_broken_network_db(self) -> bool:
+        """Whether it cannot start because of its network database, which no retry will fix."""
+        return self.is_down and network_db.is_cause_of_failure(self.journal)
 
     @property
-    def is_late(self) -> bool:
-        """Whether it has been starting for longer than it may."""
-        is_on = self.unit.is_active or self.unit.active == "activating"
+    def is_start_overdue(self) -> bool:
+        """Whether it was started longer ago than a start may take."""
+        is_started = self.unit.is_active or self.unit.active == "activating"
         runs_for_s = self.now_s - self.unit.began_s
-        return is_on and runs_for_s > self.deadline_s
+        return is_started and runs_for_s > self.deadline_s
 
     @property
     def deadline_s(self) -> float:
@@ -170,19 +170,19 @@ class EngineState:
         usual_s = START_DEADLINE_S
         if engine_options.names_store(self.daemon_json):
             usual_s = START_WITH_STORE_DEADLINE_S
-        extra_s = min(self.unit.cpu_s * WORK_IS_WORTH, LONGEST_WORK_S)
+        extra_s = min(self.unit.cpu_s * EXTRA_S_PER_CPU_S, MAX_EXTRA_S)
         return usual_s + extra_s
 
 
 def observe(spec: NodeSpec, host: Host) -> EngineState:
-    """Read the Engine's files, and ask its unit, its program and the Engine itself.
+    """Read the Engine's files, and query its unit, its program and the Engine itself.
 
-    Raises HostError where an Engine that runs does not answer, unless it is late: then the plan is
-    made from what is known.
+    Raises HostError if a running Engine does not answer, unless its start is overdue: then the plan
+    is made from what is known.
     """
-    state = _with_program(_from_files(host), host)
+    state = _with_program_checks(_observe_files_and_unit(host), host)
     if state.unit.is_active:
-        state = _with_answer(state, host)
+        state = _with_engine_info(state, host)
     chosen_mode = mode.decide(spec, host, state.info)
     state = replace(state, mode=chosen_mode, mtus=overlay_mtu.observe(spec, host))
     if state.mode.is_classic:
@@ -194,8 +194,8 @@ def observe(spec: NodeSpec, host: Host) -> EngineState:
     return state
 
 
-def _from_files(host: Host) -> EngineState:
-    """Return what is known without the Engine and its program, but for the program's version."""
+def _observe_files_and_unit(host: Host) -> EngineState:
+    """Return what can be known without querying the Engine, and its program's version."""
     unit = host.systemd.unit(paths.ENGINE_UNIT)
     has_snap = False
     if not unit.exists:
@@ -215,37 +215,37 @@ def _from_files(host: Host) -> EngineState:
         dns=dns.servers(host),
         store_ready=host.files.exists(paths.STORE_READY),
         store_missed=host.files.exists(paths.STORE_MISSED),
-        ran=host.files.read(paths.ENGINE_RAN) or "",
+        confirmed_run=host.files.read(paths.ENGINE_RAN) or "",
         has_snap=has_snap,
     )
 
 
-def _with_program(state: EngineState, host: Host) -> EngineState:
-    """Add what the Engine's program says, which can be asked while no Engine runs."""
+def _with_program_checks(state: EngineState, host: Host) -> EngineState:
+    """Add whether dockerd supports Consul and accepts the candidate; no Engine has to run."""
     if engine_options.names_store(state.daemon_json):
         has_consul = host.engine_program.has_consul()
         state = replace(state, has_consul=has_consul)
     if state.candidate is not None and state.unit.exists:
-        verdict = host.engine_program.refusal(paths.OPTIONS_CANDIDATE, state.unit.command)
-        state = replace(state, verdict=verdict)
+        validation_error = host.engine_program.refusal(paths.OPTIONS_CANDIDATE, state.unit.command)
+        state = replace(state, validation_error=validation_error)
     return state
 
 
-def _with_answer(state: EngineState, host: Host) -> EngineState:
-    """Add what the running Engine says of itself; raises HostError where it does not answer."""
+def _with_engine_info(state: EngineState, host: Host) -> EngineState:
+    """Add the running Engine's `docker info`; raises HostError if it does not answer."""
     try:
         info = host.engine.info()
     except HostError as error:
-        if not state.is_late:  # one that hangs with new options gets its old ones back
+        if not state.is_start_overdue:  # one that hangs with new options is rolled back
             raise
-        return replace(state, trouble=str(error))
+        return replace(state, query_error=str(error))
     return replace(state, info=info)
 
 
 def _with_log_settings(state: EngineState, host: Host) -> EngineState:
-    """Add how each container's log is kept; nothing where the Engine does not say.
+    """Add each container's log settings; none if the Engine does not answer.
 
-    `status` shows them and no decision needs them. The Engine may hang over this question alone.
+    `status` shows them, and no decision needs them. The Engine may hang on this one query.
     """
     try:
         settings = host.engine.log_settings()
@@ -256,18 +256,18 @@ def _with_log_settings(state: EngineState, host: Host) -> EngineState:
 
 
 def _with_journal(state: EngineState, host: Host) -> EngineState:
-    """Add why the Engine did not start, and its store of networks if that is the reason."""
+    """Add why the Engine did not start, and its network database if that is the cause."""
     lines = host.systemd.last_lines(paths.ENGINE_UNIT, JOURNAL_LINES)
     state = replace(state, journal=_last_two_starts(lines))
-    if not state.is_stuck:
+    if not state.has_broken_network_db:
         return state
     data_root = engine_options.data_root(state.daemon_json, state.unit.command)
-    store = data_root / network_db.STORE
-    has_copy = host.files.exists(network_db.aside(store))
+    db_path = data_root / network_db.STORE
+    has_copy = host.files.exists(network_db.moved_path(db_path))
     return replace(
         state,
-        store=store,
-        is_aside=has_copy and not host.files.exists(store),
+        network_db_path=db_path,
+        is_network_db_moved=has_copy and not host.files.exists(db_path),
         networks=host.engine_program.networks(str(data_root)),
     )
 

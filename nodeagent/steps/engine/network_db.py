@@ -1,10 +1,10 @@
-"""The Engine's own store of networks, without which it starts again if it fails over that store.
+"""Resets the Engine's network database when the Engine cannot start because of it.
 
-An Engine 26.1 that once cannot set up its bridge at a start, because iptables failed, keeps two
-bridges in its store and never starts again. 27.5.1 has this mended, and 20.10 gets over it. Without
-the store the Engine makes a new one, with its own networks alone: so the store is renamed only if
-none of the owner's are in it, and never deleted.
-docs/decisions/0012-the-engines-store-is-set-aside.md says why the two Engines bring this about.
+If Engine 26.1 once fails to set up its bridge at a start, because iptables failed, it keeps two
+bridges in the database and never starts again. 27.5.1 has fixed this, and 20.10 recovers by itself.
+Without the database the Engine creates a new one, with only its built-in networks. So the file is
+renamed only if none of the owner's networks are in it, and it is never deleted.
+docs/decisions/0012-the-engines-store-is-set-aside.md says how running two Engines causes this.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ from nodeagent.converge.plan import Plan, block, change
 from nodeagent.machine.dockerd_flags import NETWORK_STORE
 
 STORE = NETWORK_STORE  # below the Engine's data-root
-OWN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}  # made by the Engine itself
+OWN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
 _BRIDGE_TWICE = re.compile(r"conflicts with network \w+ \(\w+\): networks have same bridge name")
 
 
-def is_blamed(journal: Iterable[str]) -> bool:
-    """Whether the Engine's last lines say that it ended over this store."""
+def is_cause_of_failure(journal: Iterable[str]) -> bool:
+    """Whether the Engine's last log lines say that it exited because of this database."""
     return any(_BRIDGE_TWICE.search(line) for line in journal)
 
 
-def aside(store: Path) -> Path:
-    """Return the name under which the store is kept once it is taken away."""
-    return store.with_name(f"{store.name}.set-aside")
+def moved_path(db_path: Path) -> Path:
+    """Return the path to which the database is renamed."""
+    return db_path.with_name(f"{db_path.name}.set-aside")
 
 
-def renew(store: Path, networks: tuple[str, ...], *, is_aside: bool) -> Plan:
-    """Put the store aside and restart the Engine; blocks if `networks` of the owner's are in it.
+def plan_reset(db_path: Path, networks: tuple[str, ...], *, is_moved_away: bool) -> Plan:
+    """Move the database away and restart the Engine; block if `networks` include the owner's.
 
-    With no `networks` at all it blocks, too: any store has the Engine's own, so this one could not
-    be read. `is_aside`: it was taken away, and the Engine has not been restarted since.
+    It also blocks if `networks` is empty: every database has the built-in ones, so this one could
+    not be read. `is_moved_away` means that only the restart is left to do.
     """
-    restart = RestartUnit(paths.ENGINE_UNIT, "its store of networks was set aside")
-    if is_aside:
+    restart = RestartUnit(paths.ENGINE_UNIT, "its network database was moved away")
+    if is_moved_away:
         return change(restart)
-    owners = sorted(set(networks) - OWN_NETWORKS)
-    if not networks or owners:
-        names = f" ({', '.join(owners)})" if owners else ""
+    user_networks = sorted(set(networks) - OWN_NETWORKS)
+    if not networks or user_networks:
+        names = f" ({', '.join(user_networks)})" if user_networks else ""
         return block(
-            "the Engine's store of networks holds its bridge twice, and it cannot start with that "
-            "(moby issue 49291); without the store it can, but your own networks are in it, too"
+            "the Engine's network database holds its bridge twice, and it cannot start with that "
+            "(moby issue 49291); without that file it can, but your own networks are in it, too"
             f"{names}",
-            fix=f"mv -n {store} /root/; systemctl restart docker; docker network create …",
+            fix=f"mv -n {db_path} /root/; systemctl restart docker; docker network create …",
         )
     reason = "the Engine cannot start with it, and it has no networks of yours"
-    return change(RenameOutsideSandbox(store, aside(store), reason), restart)
+    return change(RenameOutsideSandbox(db_path, moved_path(db_path), reason), restart)

@@ -1,13 +1,14 @@
-"""The cluster's Engines are restarted one at a time, each while it can be spared.
+"""The step `restart`: restarts the cluster's Engines one at a time, without losing a quorum.
 
-The step `engine` has written new options, `kernel` a new command line, or the Swarm has a wrong
-name for this node (`misnamed`). A member of the Swarm waits here until it holds the cluster's lock,
-restarts its Engine or reboots, and lets go when it is a healthy member again. The lock hangs on a
-session of Consul: a holder that dies loses it.
+A restart is needed when the step `engine` has written new options, when `kernel` has written a new
+command line, or when the Swarm has a wrong name for this node (`swarm/hostname_mismatch.py`). A
+member of the Swarm waits here until it holds the cluster's restart lock, restarts its Engine or
+reboots, and releases the lock when it is a healthy member again. The lock belongs to a Consul
+session, so a holder that dies loses it.
 
-Every node may write the lock, workers too. Root on a worker can therefore hold it up, or have two
-Engines restart together. A server does not count on it alone: it restarts its own Engine only while
-it sees all other managers, and a majority of Consul's servers.
+Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
+two Engines restart together. So a server does not rely on the lock alone: it restarts its own
+Engine only while it sees all other managers, and a majority of Consul's servers.
 """
 
 from __future__ import annotations
@@ -30,32 +31,32 @@ from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.records.update_records import Turn
 from nodeagent.steps.swarm import hostname_mismatch, mode
 
-# Longer than an Engine may take with options that it hangs over, and its restart with the old ones;
-# but for one that works all the while, which is given more (engine_state.LONGEST_WORK_S).
-# A machine that dies loses its sessions at once, with its health check.
+# Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
+# keeps using CPU time may take longer (`engine_state.MAX_EXTRA_S`). A machine that dies loses its
+# sessions at once, when its health check fails.
 LOCK_TTL_S = 600
 
 
 @dataclass(frozen=True)
 class RestartState:
-    """What is due on this node, who holds the lock, and which servers are there."""
+    """What is pending on this node, who holds the lock, and which servers are up."""
 
     node: str  # this node's name, under which it takes the lock
     pending: Pending | None  # what the Engine has yet to do about its options
     began_s: float  # when the Engine was started last, by the monotonic clock
     lock: Entry | None  # None: nobody has ever taken it
-    managers: Mapping[str, bool]  # of the Swarm, by name, and whether reachable; as servers see it
+    managers: Mapping[str, bool]  # on servers: whether each Swarm manager is reachable, by name
     voters: tuple[str, ...] = ()  # Consul's servers, by name
     alive: tuple[str, ...] = ()  # those of them that answer
-    reboot: bool = False  # the step `kernel` needs one, and the spec allows it
-    is_going_down: bool = False  # the reboot has been asked for
-    store_missed: bool = False  # the Engine of a classic Swarm has started without its store
-    updated_node: str = ""  # another one, which is away for its updates; see steps/updates
-    naming: hostname_mismatch.Naming = hostname_mismatch.Naming()
+    needs_reboot: bool = False  # the step `kernel` needs one, and the spec allows it
+    is_going_down: bool = False  # the reboot has been requested
+    store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
+    updated_node: str = ""  # another node that is being updated; see features/updates/
+    hostname: hostname_mismatch.HostnameState = hostname_mismatch.HostnameState()
 
     @property
     def is_restart_due(self) -> bool:
-        """Whether the Engine has to be restarted, or was and has yet to show its options."""
+        """Whether the Engine has to be restarted, or was and has yet to confirm its options."""
         return awaits_restart(self.pending)
 
     @property
@@ -67,25 +68,25 @@ class RestartState:
 
 
 def observe(spec: NodeSpec, host: Host) -> RestartState:
-    """Read what is due here. Only a server that has something to do looks at the other servers."""
+    """Read what is pending here. Only a server with something to do observes the other servers."""
     pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
     engine = host.systemd.unit(paths.ENGINE_UNIT)
     state = RestartState(
         node=host.network.hostname(),
         pending=Pending.parse(pending_text),
         began_s=engine.began_s,
-        lock=_lock(spec, host),
+        lock=_read_lock(spec, host),
         managers={},
-        reboot=_is_reboot_due(spec, host),
+        needs_reboot=_is_reboot_due(spec, host),
         is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
-        naming=hostname_mismatch.observe(host),
+        hostname=hostname_mismatch.observe(host),
     )
     if host.files.exists(paths.STORE_MISSED):
         is_classic = _is_classic(spec, host)
         state = replace(state, store_missed=is_classic)
-    has_something_to_do = state.reboot or state.pending is not None
+    has_something_to_do = state.needs_reboot or state.pending is not None
     if has_something_to_do and spec.updates.window is not None:
-        state = replace(state, updated_node=_updated_node(spec, host))
+        state = replace(state, updated_node=_other_node_being_updated(spec, host))
     if not spec.is_server or not has_something_to_do:
         return state
     alive: list[str] = []
@@ -95,28 +96,28 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
     voters = host.consul.voters()
     return replace(
         state,
-        managers=_managers(spec, host),
+        managers=_manager_reachability(spec, host),
         voters=tuple(voters.values()),
         alive=tuple(alive),
     )
 
 
-def _lock(spec: NodeSpec, host: Host) -> Entry | None:
+def _read_lock(spec: NodeSpec, host: Host) -> Entry | None:
     key = Keys(spec.key_prefix).restart_lock
     entries = host.consul.get(key)
     return entries.get(key)
 
 
-def _updated_node(spec: NodeSpec, host: Host) -> str:
-    """Return which other node is updated now; "" for none, and where that has failed."""
+def _other_node_being_updated(spec: NodeSpec, host: Host) -> str:
+    """Return the other node that is being updated; "" for none, or if its update has failed."""
     key = Keys(spec.key_prefix).update_turn
-    turn = Turn.parse(host.consul.get(key).get(key, ABSENT).value)
-    is_away = turn.phase in ("drain", "update", "return")
-    return turn.node if is_away and turn.node != host.network.hostname() else ""
+    slot = Turn.parse(host.consul.get(key).get(key, ABSENT).value)
+    is_being_updated = slot.phase in ("drain", "update", "return")
+    return slot.node if is_being_updated and slot.node != host.network.hostname() else ""
 
 
 def _is_reboot_due(spec: NodeSpec, host: Host) -> bool:
-    """Whether `kernel` has asked for a reboot since the last one, and the spec allows it."""
+    """Whether the step `kernel` has requested a reboot in this boot, and the spec allows it."""
     kernel = spec.kernel
     if not kernel.memory_accounting or kernel.reboot != "once":
         return False
@@ -132,7 +133,7 @@ def _is_classic(spec: NodeSpec, host: Host) -> bool:
     return mode.decide(spec, host, info).is_classic
 
 
-def _managers(spec: NodeSpec, host: Host) -> Mapping[str, bool]:
+def _manager_reachability(spec: NodeSpec, host: Host) -> Mapping[str, bool]:
     """Return the Swarm's managers, by name, and whether each can be reached."""
     if _is_classic(spec, host):
         return host.consul.instances(MANAGER_SERVICE)
@@ -140,9 +141,9 @@ def _managers(spec: NodeSpec, host: Host) -> Mapping[str, bool]:
     for node in host.engine.swarm_nodes():
         if node.role != "manager":
             continue
-        # A machine that was made anew has a dead namesake, which counts until it is removed.
-        is_namesake_reachable = managers.get(node.name, True)
-        managers[node.name] = is_namesake_reachable and node.is_reachable
+        # A rebuilt machine has a dead entry of the same name, which counts until it is removed.
+        is_other_entry_reachable = managers.get(node.name, True)
+        managers[node.name] = is_other_entry_reachable and node.is_reachable
     return managers
 
 
@@ -150,51 +151,51 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
     """Take the lock, restart the Engine or reboot, and release the lock: each in its own round."""
     if state.is_going_down:
         return wait("the reboot")
-    if state.store_missed and not state.is_restart_due:  # the step `engine` sees to it next round
+    if state.store_missed and not state.is_restart_due:  # the step `engine` handles it next round
         return wait("the Engine's restart, because it has started without its store")
-    naming = state.naming
-    corrections = hostname_mismatch.correct(naming)
+    hostname = state.hostname
+    corrections = hostname_mismatch.plan_restart(hostname)
     if corrections:
         return change(*corrections)
     key = Keys(spec.key_prefix).restart_lock
     lock = state.lock or ABSENT
     session = lock.held_by(state.node)
-    if not (state.is_restart_due or state.reboot):
+    if not (state.is_restart_due or state.needs_reboot):
         if session:
             return change(ReleaseLock(key, session))
         summary = "no restart of the Engine is due"
-        return done(summary, is_pending=naming.is_watched, notice=naming.message)
+        return done(summary, is_pending=hostname.is_restart_untried, notice=hostname.message)
     if state.is_restarted:
         return wait("the Engine to be a healthy member again")
-    awaited = _awaited(spec, state, lock)
+    awaited = _awaited_before_restart(spec, state, lock)
     if awaited:
         return wait(awaited)
     if not session:
         reason = "take the lock for restarting the Engine"
         return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))
-    if state.reboot:
+    if state.needs_reboot:
         return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
-    reason = naming.message or f"{paths.DAEMON_JSON} changed"
+    reason = hostname.message or f"{paths.DAEMON_JSON} changed"
     return change(RestartUnit(paths.ENGINE_UNIT, reason, session))
 
 
-def _awaited(spec: NodeSpec, state: RestartState, lock: Entry) -> str:
-    """Return what has to come before this node's Engine can be restarted; "" for nothing."""
+def _awaited_before_restart(spec: NodeSpec, state: RestartState, lock: Entry) -> str:
+    """Return what this node has to wait for before it restarts its Engine; "" for nothing."""
     is_ours = bool(lock.held_by(state.node))
     if lock.session and not is_ours:
-        return f"{_holder(lock)} to restart its Engine"
+        return f"{_holder_name(lock)} to restart its Engine"
     if state.updated_node and not is_ours:
         return f"{state.updated_node} to be updated"
-    if spec.servers < 3:  # two can spare none, and are restarted all the same
+    if spec.servers < 3:  # with two, any restart loses the quorum, so waiting does not help
         return ""
     missing = missing_servers(state.managers, state.voters, state.alive)
     return f"{missing} before the Engine is restarted" if missing else ""
 
 
-def _holder(lock: Entry) -> str:
-    """Return the name of the node that holds the lock, if it is one.
+def _holder_name(lock: Entry) -> str:
+    """Return the name of the node that holds the lock, or "another node" if it is no valid name.
 
-    A worker's root can write anything into the lock.
+    Root on a worker can write anything into the lock.
     """
     if re.fullmatch(NODE_NAME, lock.value):
         return lock.value
@@ -204,30 +205,29 @@ def _holder(lock: Entry) -> str:
 def missing_servers(
     managers: Mapping[str, bool], voters: Collection[str], alive: Collection[str]
 ) -> str:
-    """Return whose absence forbids that a server's Engine goes, too; "" if one can be spared.
+    """Return the absent servers that forbid taking one more down; "" if the quorum allows it.
 
-    `managers` has the Swarm's by name, and whether each can be reached; `voters` are Consul's
-    servers.
+    `managers` says whether each Swarm manager is reachable, by name; `voters` are Consul's servers.
     """
-    silent_managers: list[str] = []
+    unreachable_managers: list[str] = []
     for name, is_reachable in sorted(managers.items()):
         if not is_reachable:
-            silent_managers.append(name)
-    if _loses_majority(len(managers), len(silent_managers)):
-        return f"Swarm manager {_names(silent_managers)}"
+            unreachable_managers.append(name)
+    if _loses_majority(len(managers), len(unreachable_managers)):
+        return f"Swarm manager {_absent_names(unreachable_managers)}"
     dead_voters = set(voters) - set(alive)
     if _loses_majority(len(voters), len(dead_voters)):
-        return f"Consul server {_names(sorted(dead_voters))}"
+        return f"Consul server {_absent_names(sorted(dead_voters))}"
     return ""
 
 
-def _names(absent: list[str]) -> str:
+def _absent_names(absent: list[str]) -> str:
     """Return the names of absent servers; without any, a third one has yet to join."""
     return " and ".join(absent) or "no. 3"
 
 
 def _loses_majority(servers: int, absent: int) -> bool:
-    """Whether so many servers have no majority any more once one more is absent."""
+    """Whether this many servers lose their majority once one more of them is absent."""
     left = servers - absent - 1
     return servers > 0 and left < majority(servers)
 

@@ -1,8 +1,8 @@
-"""The step `engine`: the user's Engine runs with the options the spec asks for, beside the owner's.
+"""The step `engine`: runs the user's Engine with the spec's options, in addition to the owner's.
 
-`engine_state` reads the Engine's files, unit and answers. `diff` merges the spec's options into
-daemon.json, by the rules of `spec.engine_options`, and refuses what this Engine cannot have. From
-there on `engine_trial` has the Engine run with the new file, or brings the old one back.
+`engine_state.py` observes the Engine and its files. `diff` merges the spec's options into
+daemon.json, by the rules of `spec/engine_options.py`, and refuses what this Engine does not
+support. `config_rollback.py` then has the Engine run with the new file, or restores the old one.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback
 from nodeagent.steps.engine.engine_state import EngineState, observe
 from nodeagent.steps.node import service_prerequisites
-from nodeagent.steps.swarm import overlay_mtu as mtu
+from nodeagent.steps.swarm import overlay_mtu
 
 # The oldest Engine this version is tested with; also the first that knows cgroup v2
 # (https://docs.docker.com/engine/release-notes/20.10/).
@@ -28,11 +28,11 @@ OLDEST = (20, 10)
 def diff(spec: NodeSpec, state: EngineState) -> Plan:
     """Merge the spec's options into daemon.json, and have the Engine run with that file.
 
-    Options that the Engine did not run with are taken back first, whatever else is wrong. Where the
-    merged options are those of the file already, there is nothing to write, and
-    `engine_trial.follow` sees whether the Engine runs with them.
+    Options that the Engine did not run with are rolled back first, whatever else is wrong. If the
+    file has the merged options already, there is nothing to write, and
+    `config_rollback.activate_file` verifies that the Engine runs with them.
     """
-    unusable = _not_usable(state)
+    unusable = _block_if_unusable(state)
     if unusable is not None:
         return unusable
     try:
@@ -44,31 +44,31 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
             code="options-record-damaged",
         )
     if record.fault:
-        return config_rollback.way_back(state, record)
+        return config_rollback.roll_back(state, record)
     try:
         file_options = state.file_options
     except ValueError as error:
         return block(
             f"{paths.DAEMON_JSON} cannot be read: {error}", fix=f"correct {paths.DAEMON_JSON}"
         )
-    too_old = _too_old(state)
+    too_old = _block_if_too_old(state)
     if too_old is not None:
         return too_old
-    new_mtu = mtu.follow_interface(state.mtus)
+    new_mtu = overlay_mtu.track_interface_mtu(state.mtus)
     if new_mtu is not None:
         return change(new_mtu)
-    merged = _merge(spec, state, record)
+    merged = _merge_options(spec, state, record)
     if isinstance(merged, Plan):
         return merged
     if merged != file_options:
-        return config_rollback.begin(state, record, merged)
+        return config_rollback.begin_change(state, record, merged)
     if state.candidate is not None:
         return change(RemoveFile(paths.OPTIONS_CANDIDATE))
-    return config_rollback.follow(state, record)
+    return config_rollback.activate_file(state, record)
 
 
-def _not_usable(state: EngineState) -> Plan | None:
-    """Return what keeps this machine from having an Engine that takes options from us."""
+def _block_if_unusable(state: EngineState) -> Plan | None:
+    """Block if this machine has no Engine that nodeagent can configure; else return None."""
     if state.unit.load == "masked":
         fix = service_prerequisites.unmask(paths.ENGINE_UNIT, state.unit.enabled)
         return block("docker.service is masked", fix=fix)
@@ -87,8 +87,8 @@ def _not_usable(state: EngineState) -> Plan | None:
     return None
 
 
-def _too_old(state: EngineState) -> Plan | None:
-    """Block for an Engine below OLDEST. The installed program may be newer than the running one."""
+def _block_if_too_old(state: EngineState) -> Plan | None:
+    """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
         if version and dockerd_flags.version_of(version) < OLDEST:
@@ -99,11 +99,11 @@ def _too_old(state: EngineState) -> Plan | None:
     return None
 
 
-def _merge(spec: NodeSpec, state: EngineState, record: Record) -> Options | Plan:
-    """Return what daemon.json is to hold; a plan that blocks where this Engine cannot have that.
+def _merge_options(spec: NodeSpec, state: EngineState, record: Record) -> Options | Plan:
+    """Return what daemon.json is to hold, or a plan that blocks if this Engine cannot have that.
 
-    In a classic Swarm, the Engine gets its store once Consul knows its token. The note of that is
-    gone after a boot, so a store that is in the file already stays there.
+    In a classic Swarm, the Engine gets `cluster-store` once Consul knows its token. The marker for
+    that is gone after a reboot, so a `cluster-store` that is in the file already stays there.
     """
     file_options = state.file_options
     flags = engine_options.flags(state.unit.command)
@@ -112,15 +112,13 @@ def _merge(spec: NodeSpec, state: EngineState, record: Record) -> Options | Plan
         is_in_file = file_options.get("cluster-store") == engine_options.STORE_URL
         has_store = state.store_ready or is_in_file
         classic = engine_options.classic(state.address, has_store=has_store)
-    has_option = dockerd_flags.version_of(state.version) >= mtu.OPTION_SINCE
-    is_narrow = state.mtus.for_overlays < mtu.USUAL
-    overlay_mtu = state.mtus.for_overlays if has_option and is_narrow else None
-    merged = engine_options.merge(
-        spec.engine, state.dns, file_options, record, flags, classic, overlay_mtu
-    )
+    has_mtu_option = dockerd_flags.version_of(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
+    is_below_default = state.mtus.for_overlays < overlay_mtu.USUAL
+    mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
+    merged = engine_options.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)
     if merged.conflict:
-        is_classics = merged.conflicting_key in classic
-        code: ReasonCode = "classic-option-conflict" if is_classics else ""
+        is_classic_option = merged.conflicting_key in classic
+        code: ReasonCode = "classic-option-conflict" if is_classic_option else ""
         return block(merged.conflict, fix=merged.fix, code=code)
     refusal, fix = daemon_json_rules.refusal(
         merged.options,
@@ -135,15 +133,15 @@ def _merge(spec: NodeSpec, state: EngineState, record: Record) -> Options | Plan
 
 
 def as_found(spec: NodeSpec, state: EngineState) -> Plan:
-    """Say which options an adopted Engine goes without."""
+    """Leave an adopted Engine as it is, and report which of the spec's options it lacks."""
     if state.info is None:
         return wait("docker.service to answer on its socket")
-    new_mtu = mtu.follow_interface(state.mtus)
-    if new_mtu is not None:  # only a note, so that one restart will do for all options
+    new_mtu = overlay_mtu.track_interface_mtu(state.mtus)
+    if new_mtu is not None:  # it is only recorded, so that one restart applies all options
         return change(new_mtu)
     summary = f"Docker Engine {state.info.version}, as found"
     try:
-        merged = _merge(spec, state, Record.parse(None))
+        merged = _merge_options(spec, state, Record.parse(None))
         present = state.file_options
     except ValueError:
         return done(summary)
@@ -154,9 +152,9 @@ def as_found(spec: NodeSpec, state: EngineState) -> Plan:
 
 
 def undo(_spec: NodeSpec, state: EngineState) -> Plan:
-    """Take our options out of daemon.json, have the Engine read it, and remove our notes.
+    """Take our options out of daemon.json, restart the Engine, and remove our state files.
 
-    Where only the owner's options are left, the file is what it was before us, to the byte.
+    If the owner's options are unchanged, the original file is restored byte for byte.
     """
     if state.record is None:
         return done("the Engine has no options from nodeagent")
@@ -168,32 +166,32 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
             f"{paths.DAEMON_JSON} or {paths.ENGINE_RECORD} cannot be read: {error}",
             fix=f"correct {paths.DAEMON_JSON}, or rm {paths.ENGINE_RECORD}; then try again",
         )
-    owners = engine_options.owners_alone(file_options, record)
-    if owners != file_options:
-        return _give_back(state, owners)
-    if state.due is not None and state.unit.is_active:
-        if state.due.kind != "restart":
-            return change(config_rollback.pend("restart", state))
+    owner_options = engine_options.owners_alone(file_options, record)
+    if owner_options != file_options:
+        return _restore_owner_options(state, owner_options)
+    if state.pending_action is not None and state.unit.is_active:
+        if state.pending_action.kind != "restart":
+            return change(config_rollback.mark_pending("restart", state))
         if not state.is_restarted:
             return change(RestartUnit(paths.ENGINE_UNIT, f"{paths.DAEMON_JSON} changed"))
-    notes = (
+    state_files = (
         paths.ENGINE_RESTART_PENDING,
         paths.OPTIONS_CANDIDATE,
         paths.ORIGINAL_DAEMON_JSON,
         paths.ENGINE_RECORD,
     )
-    return change(*(RemoveFile(path) for path in notes))
+    return change(*(RemoveFile(path) for path in state_files))
 
 
-def _give_back(state: EngineState, owners: Options) -> Plan:
-    """Write daemon.json with the owner's options alone; without any, there was no file."""
-    restart = config_rollback.pend("restart", state)
-    if state.original is None and engine_options.is_same(owners, {}):
+def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
+    """Write daemon.json with only the owner's options; remove it if they had no such file."""
+    restart = config_rollback.mark_pending("restart", state)
+    if state.original is None and engine_options.is_same(owner_options, {}):
         return change(restart, RemoveFile(paths.DAEMON_JSON))
-    text = engine_options.dump(owners)
+    text = engine_options.dump(owner_options)
     if state.original is not None:
         original_options = engine_options.parse(state.original)
-        if engine_options.is_same(original_options, owners):
+        if engine_options.is_same(original_options, owner_options):
             text = state.original
     return change(restart, WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
 

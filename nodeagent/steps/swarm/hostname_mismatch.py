@@ -1,13 +1,13 @@
-"""An Engine that is in its Swarm under another name than that of its machine.
+"""Has the Engine restarted when the Swarm lists it under another name than its machine's hostname.
 
-During an election, a request can be passed on by two managers. The leader then takes it for one of
-the first of them (swarmkit ca/forward.go), and may list that manager with the name and the labels
-of the node that asked, until it registers again. The other managers bring that about (`unheard`),
-but not for their leader. An Engine with a host name of its own (ProtectHostname=) keeps the one
-that the machine had at its start.
+During an election, a request can be forwarded by two managers. The leader then attributes it to the
+first of them (swarmkit ca/forward.go), and may list that manager with the name and the labels of
+the requesting node, until it registers again. The other managers make it do so
+(`stale_node_status.py`), unless it is their leader. Also, an Engine with a hostname of its own
+(ProtectHostname=) keeps the one that the machine had when the Engine started.
 
-Tasks that are pinned to a name run on the wrong machine then. So the Engine is restarted in its
-turn (`restart`), once for each wrong name in a boot.
+Tasks that are pinned to a name then run on the wrong machine. So the step `restart` restarts the
+Engine, once for each wrong name in a boot.
 """
 
 from __future__ import annotations
@@ -16,52 +16,50 @@ import contextlib
 from dataclasses import dataclass
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, RemoveFile, WriteFile
-from nodeagent.converge.grace_period import noted_s
+from nodeagent.converge.changes import Change, WriteFile
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.steps.engine.engine_state import Pending
 from nodeagent.steps.swarm import swarm_nodes
 
-# An Engine tells a new name after 20 s, and the other managers cut its connections after a minute.
-MISNAMED_S = 150.0
-_RESTARTED = " (restarted)"  # behind the name in paths.MISNAMED
+# An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
+GRACE_PERIOD_S = 150.0
+_RESTARTED = " (restarted)"  # appended to the wrong name in the marker file
 
 
 @dataclass(frozen=True)
-class Naming:
-    """What the Swarm calls this node, and since when that is wrong."""
+class HostnameState:
+    """The name that the Swarm has for this node if that is wrong, and since when it is."""
 
-    wrong_name: str | None = None  # "": it has the right one; None: nobody can tell now
-    note: str | None = None  # the text of paths.MISNAMED: the time, and the wrong name
-    now_s: float = 0.0  # by the monotonic clock
+    wrong_name: str | None = None  # "": the name is right; None: it is unknown at the moment
+    grace_period: GracePeriod = GracePeriod(paths.HOSTNAME_MISMATCH)  # its fault is the wrong name
 
     @property
     def message(self) -> str:
-        """What everybody has to hear; "" where the name is right."""
+        """The notice for the node's status line; "" if the name is right."""
         return f"the Swarm calls this node {self.wrong_name}" if self.wrong_name else ""
 
     @property
-    def noted_name(self) -> str:
-        return (self.note or "").partition(" ")[2]
-
-    @property
-    def is_watched(self) -> bool:
+    def is_restart_untried(self) -> bool:
         """Whether the name is wrong, and the Engine has not been restarted for it yet."""
-        return bool(self.wrong_name) and self.noted_name != f"{self.wrong_name}{_RESTARTED}"
+        return bool(self.wrong_name) and self.grace_period.fault != f"{self.wrong_name}{_RESTARTED}"
 
 
-def observe(host: Host) -> Naming:
+def observe(host: Host) -> HostnameState:
     name = None
-    with contextlib.suppress(HostError):  # other steps tell of an Engine that does not answer
+    with contextlib.suppress(HostError):  # other steps report an Engine that does not answer
         name = _name_in_swarm(host)
     if name == host.network.hostname():
         name = ""
-    return Naming(name, host.files.read(paths.HOSTNAME_MISMATCH), host.clock.monotonic())
+    return HostnameState(name, GracePeriod.observe(host, paths.HOSTNAME_MISMATCH))
 
 
 def _name_in_swarm(host: Host) -> str | None:
-    """A manager reads it in the Swarm's list; a worker can only ask its Engine what it tells."""
+    """Return this node's name in the Swarm; None if it is unknown.
+
+    A manager reads it in the Swarm's list. A worker can only see the name that its Engine reports.
+    """
     engine = host.engine.info()
     if engine is None or engine.swarm.state != "active":
         return None
@@ -73,21 +71,20 @@ def _name_in_swarm(host: Host) -> str | None:
     return entry.name or None
 
 
-def correct(naming: Naming) -> tuple[Change, ...]:
-    """Return what notes a wrong name, and has the Engine restarted once that has lasted."""
-    if naming.wrong_name == "" and naming.note is not None:
-        return (RemoveFile(paths.HOSTNAME_MISMATCH),)
-    if not naming.is_watched:
+def plan_restart(state: HostnameState) -> tuple[Change, ...]:
+    """Return the changes that start or end the grace period, and mark a restart once it is over."""
+    grace_period, wrong_name = state.grace_period, state.wrong_name
+    if wrong_name == "" and grace_period.is_started:
+        return (grace_period.clear(),)
+    if not wrong_name or not state.is_restart_untried:
         return ()
-    now_s = naming.now_s
-    note = f"{now_s:.0f} {naming.wrong_name}"
-    since_s = noted_s(naming.note)
-    if since_s is None or naming.noted_name != naming.wrong_name:
-        return (WriteFile(paths.HOSTNAME_MISMATCH, note, 0o600),)
-    if now_s - since_s < MISNAMED_S:
+    elapsed_s = grace_period.elapsed_s(wrong_name)
+    if elapsed_s is None:
+        return (grace_period.start(wrong_name),)
+    if elapsed_s < GRACE_PERIOD_S:
         return ()
-    restart = Pending("restart", now_s)
+    restart = Pending("restart", grace_period.now_s)
     return (
         WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
-        WriteFile(paths.HOSTNAME_MISMATCH, f"{note}{_RESTARTED}", 0o600),
+        grace_period.start(f"{wrong_name}{_RESTARTED}"),
     )

@@ -1,20 +1,20 @@
-"""Native Swarm: this Engine is a member of the cluster's one Swarm, in the role of the spec.
+"""Makes this Engine a member of the cluster's one native Swarm, in the role of the spec.
 
-The cluster's record in Consul says which Swarm that is and how far its initialisation has come; its
-phases are described in `swarm_record.py`. `diff` follows them:
+The cluster's record in Consul says which Swarm that is and how far its initialisation has come;
+`records/swarm_record.py` describes the phases. `diff` follows them:
 
-- Before the record is published, a server takes it forward by one phase a round (`_initialise`).
+- Before the record is published, a server advances it by one phase a round (`_initialise`).
 - Afterwards, each node joins the recorded Swarm, and leaves any other one that nobody needs.
 
-A server that lost the race, or was interrupted, can have made a Swarm of its own: with the
-cluster's label, alone and bare. Such a Swarm is left. One that has other nodes or services is an
-operator's to leave, because a Swarm that all its managers leave is gone. Where the record itself is
-lost, with all of Consul's data, the Swarm that its managers are in is recorded again. So is one
-that its owner has had adopted (`adoption.py`).
+A server that lost the race, or was interrupted, may have created a Swarm of its own: with the
+cluster's label, but with no other nodes and nothing in it. Such a Swarm is left. One that has other
+nodes or services is for an operator to leave, because a Swarm is gone once all its managers have
+left. If the record itself is lost, with all of Consul's data, the Swarm that the managers are in is
+recorded again. An adopted Swarm is recorded in the same way (`node/adoption.py`).
 
-Managers join one at a time, under a lock in Consul: each join changes the size of their quorum.
-The second and third may join together, for two managers survive no death either. The Swarm's leader
-adds them one after the other (swarmkit manager/state/raft, `Join`).
+Managers join one at a time, under a lock in Consul, because each join changes the size of their
+quorum. The second and third may join together, since two managers cannot tolerate a failure either.
+The Swarm's leader adds them one after the other (swarmkit manager/state/raft, `Join`).
 """
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ from nodeagent.errors import Secret
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import SwarmInfo, SwarmNode
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.engine.config_rollback import restart_is_due
+from nodeagent.steps.engine.config_rollback import mark_restart_pending
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.records.swarm_record import Keys, Record, record_text
 from nodeagent.steps.swarm import manager_redirect, saved_labels
 from nodeagent.steps.swarm.init_join_state import NativeState
 
-_MANAGER_TO_JOIN = "a Swarm manager to be registered in Consul"  # what a node waits for
-_LEFT_OVER = "it is left over from an interrupted start, alone and never published"
-_IF_REMOVED = (
+_AWAITED_MANAGER = "a Swarm manager to be registered in Consul"  # what a node waits for
+_LEFT_OVER_REASON = "it is left over from an interrupted start, alone and never published"
+_HINT_IF_REMOVED = (
     "; if it was off for so long that they removed it: docker swarm leave, and it joins again"
 )
-# The Engine's Swarm states that an operator has to end, and how.
-_CURES = {
+# The Engine's Swarm states that only an operator can end, each with the fix.
+_FIX_BY_SWARM_STATE = {
     "locked": "docker swarm unlock",
     "error": "systemctl restart docker.service; if that changes nothing, and the other managers "
     "have a quorum: docker swarm leave --force, to join again",
@@ -70,34 +70,35 @@ def diff(spec: NodeSpec, state: NativeState) -> Plan:
     record_key = keys.state if spec.is_server else keys.worker_entry
     try:
         record = Record.parse(state.entries.get(record_key))
-    except (ValueError, KeyError, TypeError):
+    except ValueError:
         return block(
             f"Consul's key {record_key} does not hold a record from nodeagent",
             fix=f"nodeagent consul kv get {record_key}; if nobody needs it, kv delete",
         )
     is_member = record is not None and swarm.cluster_id in ("", record.swarm_id)
-    if state.has_moved and is_member and swarm.state != "locked":
-        return _move(spec, state, swarm)
-    trouble = _swarm_trouble(state, swarm)
-    if trouble is not None:
-        return trouble
+    if state.has_new_address and is_member and swarm.state != "locked":
+        return _rejoin_at_new_address(spec, state, swarm)
+    unusable = _handle_unusable_engine(state, swarm)
+    if unusable is not None:
+        return unusable
     if record is not None and record.phase == "published":
-        return _be_member(spec, state, swarm, record)
-    return _before_publication(spec, state, swarm, record)
+        return _plan_membership(spec, state, swarm, record)
+    return _plan_before_publication(spec, state, swarm, record)
 
 
-def _swarm_trouble(state: NativeState, swarm: SwarmInfo) -> Plan | None:
-    """Return what to do about an Engine that cannot be in any Swarm as it is."""
-    if f"{_manager_at(state.address)}: bind: cannot assign" in swarm.error:
-        # It never tries again by itself. Some machines get their private network last.
+def _handle_unusable_engine(state: NativeState, swarm: SwarmInfo) -> Plan | None:
+    """Return the plan for an Engine that cannot be in any Swarm in its present state, or None."""
+    if f"{_manager_endpoint(state.address)}: bind: cannot assign" in swarm.error:
+        # The Engine never retries by itself. Some machines get their private network late in the
+        # boot.
         reason = f"it started before {state.address} was there"
         return change(RestartUnit(paths.ENGINE_UNIT, reason))
-    if swarm.state in _CURES:
+    if swarm.state in _FIX_BY_SWARM_STATE:
         problem = f"the Engine's Swarm state is {swarm.state}"
         if swarm.error:
             problem += f": {swarm.error}"
         code: ReasonCode = "swarm-locked" if swarm.state == "locked" else ""
-        return block(problem, fix=_CURES[swarm.state], code=code)
+        return block(problem, fix=_FIX_BY_SWARM_STATE[swarm.state], code=code)
     if swarm.state == "pending" and not swarm.cluster_id:
         return change(LeaveSwarm("an earlier join to it never finished"))
     return None
@@ -106,10 +107,10 @@ def _swarm_trouble(state: NativeState, swarm: SwarmInfo) -> Plan | None:
 # -- before the Swarm is published
 
 
-def _before_publication(
+def _plan_before_publication(
     spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record | None
 ) -> Plan:
-    """The cluster has no Swarm yet: leave no other one for it, and have a server make it."""
+    """The cluster has no Swarm yet: have a server create it, and leave no Swarm that is in use."""
     if swarm.state == "pending":
         return wait("the Engine to reach its Swarm's managers")
     is_active = swarm.state == "active"
@@ -120,15 +121,15 @@ def _before_publication(
     if spec.is_server:
         return _initialise(spec, state, swarm, record)
     if is_active:
-        return change(LeaveSwarm(_LEFT_OVER))
+        return change(LeaveSwarm(_LEFT_OVER_REASON))
     return wait("a server to initialise the cluster's Swarm")
 
 
 def _is_of_this_cluster(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> bool:
-    """Whether an agent of this cluster made this Engine's Swarm, which Consul does not know.
+    """Whether an agent of this cluster created this Engine's Swarm, which Consul does not know.
 
-    A server records one that is in use again: all servers have lost Consul's data. A worker can
-    only leave it, so nobody may be using it.
+    A server records it again even if it is in use: then all servers have lost Consul's data. A
+    worker can only leave it, so for a worker it must also be unused.
     """
     if spec.is_server:
         return _is_made_by_cluster(spec, swarm)
@@ -138,31 +139,31 @@ def _is_of_this_cluster(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) ->
 def _initialise(
     spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record | None
 ) -> Plan:
-    """Take the record forward by one phase, if it is this server's turn."""
+    """Advance the record by one phase, unless another server holds it."""
     if record is None:
-        return _claim(spec, state, 0, "claim the cluster's one swarm init")
+        return _claim_init(spec, state, 0, "claim the cluster's one swarm init")
     session = record.entry.session
     index = record.entry.index
     if record.node != state.node:
         if session:
             return wait(f"{record.node} to initialise the cluster's Swarm")
         reason = f"take over swarm init from {record.node}, which is gone"
-        return _claim(spec, state, index, reason)
+        return _claim_init(spec, state, index, reason)
     if swarm.state != "active":
         if record.phase == "intent" and session:
-            return _make_swarm(spec, state, session)
-        return _claim(spec, state, index, "claim the cluster's swarm init again")
+            return _init_swarm(spec, state, session)
+        return _claim_init(spec, state, index, "claim the cluster's swarm init again")
     if record.swarm_id != swarm.cluster_id:
         keys = Keys.of(spec)
         initialised = record_text("initialised", state.node, swarm.cluster_id)
         reason = "record the Swarm's id"
         return change(UpdateRecord(keys.state, initialised, index, reason))
-    if state.new_ingress is not None:  # this Engine takes the new one down with the old (20.10.24)
-        return change(restart_is_due(), state.new_ingress)
+    if state.new_ingress is not None:  # the Engine takes the new one down with the old (20.10.24)
+        return change(mark_restart_pending(), state.new_ingress)
     return change(_publish(spec, state, swarm, record))
 
 
-def _make_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
+def _init_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
     """Have this Engine initialise the Swarm; `session` is the one of the intent."""
     swarm_init = InitSwarm(
         address=state.address,
@@ -173,7 +174,7 @@ def _make_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
     return change(swarm_init)
 
 
-def _claim(spec: NodeSpec, state: NativeState, seen_index: int, reason: str) -> Plan:
+def _claim_init(spec: NodeSpec, state: NativeState, seen_index: int, reason: str) -> Plan:
     """Write the intent to initialise the Swarm, under a new session."""
     key = Keys.of(spec).state
     intent = record_text("intent", state.node)
@@ -195,27 +196,27 @@ def _publish(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Recor
 # -- once it is published
 
 
-def _be_member(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
-    """Be in the recorded Swarm, and in no other."""
+def _plan_membership(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
+    """Have this Engine be in the recorded Swarm, and in no other."""
     if swarm.state == "inactive":
         return _join(spec, state, record)
     if swarm.cluster_id and swarm.cluster_id != record.swarm_id:
-        return _in_another_swarm(spec, state, swarm, record)
-    is_removed = saved_labels.is_removed(state.standing, swarm.node_id)
+        return _plan_for_other_swarm(spec, state, swarm, record)
+    is_removed = saved_labels.is_removed(state.removal_status, swarm.node_id)
     if is_removed and not swarm.is_manager:
         return change(LeaveSwarm("its managers have removed this node"))
     if state.restore_with_old_keys is not None:
         return manager_redirect.plan_restart(state.restore_with_old_keys)
-    if state.estrangement is not None:  # a Swarm from before this node had joined never answers it
-        question = saved_labels.ask(spec, state.node, state.standing, swarm.node_id)
-        return change(question) if question else manager_redirect.diff(spec, state.estrangement)
+    if state.lost_managers is not None:  # a Swarm from before this node joined never answers it
+        query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
+        return change(query) if query else manager_redirect.diff(spec, state.lost_managers)
     if swarm.state != "active":
         return _wait_for_managers(spec, state, swarm)
     if spec.is_server != swarm.is_manager:
-        return _in_other_role(spec, state, swarm)
+        return _plan_for_wrong_role(spec, state, swarm)
     if swarm.error:
         return wait(f"the Swarm: {swarm.error}")
-    clean_up = _clean_up(spec, state, record)
+    clean_up = _clean_up_after_join(spec, state, record)
     if clean_up is not None:
         return clean_up
     role = "manager" if swarm.is_manager else "worker"
@@ -223,37 +224,39 @@ def _be_member(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Rec
 
 
 def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """The Engine waits for managers that may have removed it; only the servers can tell.
+    """The Engine waits for managers that may have removed it; ask the servers whether they have.
 
-    A manager does not ask: it leaves its Swarm only when its owner gives that up (`recover`).
+    A manager does not ask: it leaves its Swarm only when the owner gives that up (`recover`).
     """
     if swarm.node_id and not swarm.is_manager:
-        question = saved_labels.ask(spec, state.node, state.standing, swarm.node_id)
-        if question is not None:
-            return change(question)
+        query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
+        if query is not None:
+            return change(query)
     awaited = "the Engine to reach its Swarm's managers"
     if not spec.is_server:
-        awaited += _IF_REMOVED
+        awaited += _HINT_IF_REMOVED
     return wait(awaited)
 
 
-def _in_another_swarm(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
+def _plan_for_other_swarm(
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record
+) -> Plan:
     """This Engine's Swarm is not the recorded one: decide which of the two is to stay."""
     if _is_left_over(spec, state, swarm):
-        return change(LeaveSwarm(_LEFT_OVER))
-    if state.is_servers_choice:  # somebody has moved most servers to it by hand
+        return change(LeaveSwarm(_LEFT_OVER_REASON))
+    if state.is_swarm_of_most_servers:  # somebody has moved most servers to it by hand
         reason = f"make Swarm {swarm.cluster_id} the cluster's: "
         reason += f"most servers have left {record.swarm_id}"
         publication = _publish(spec, state, swarm, record)
         return change(replace(publication, reason=reason))
     own_swarm = f"is {record.swarm_id}"
-    if spec.is_server and not state.is_bare:
+    if spec.is_server and not state.is_empty:
         return _refuse_other_swarm(swarm, own_swarm, needed_elsewhere=record.swarm_id)
     return _refuse_other_swarm(swarm, own_swarm)
 
 
-def _in_other_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """Have another server make this one a manager (step `members`); a worker may not be one."""
+def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
+    """Have another server promote this one (step `members`); block if a worker is a manager."""
     if not spec.is_server:
         return block(
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
@@ -268,13 +271,15 @@ def _in_other_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan
     return wait("another server to make this node a manager of the Swarm")
 
 
-def _clean_up(spec: NodeSpec, state: NativeState, record: Record) -> Plan | None:
-    """Remove what this node was in the Swarm before, and free its locks; None when all is done."""
-    if state.former:  # before another one joins: a former manager counts in the quorum
+def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: Record) -> Plan | None:
+    """Remove this node's former Swarm entries, and release its locks; None if that is done."""
+    if state.former_entries:  # before another one joins: a former manager counts in the quorum
         changes: list[Change] = []
-        for entry in state.former:
-            changes += saved_labels.keep(spec, state.entries, entry, state.machine)
-        changes += [_drop(entry) for entry in state.former]
+        for entry in state.former_entries:
+            changes += saved_labels.save_before_removal(
+                spec, state.entries, entry, state.machine_id
+            )
+        changes += [_remove_former_entry(entry) for entry in state.former_entries]
         return change(*changes)
     join_lock = state.own_join_lock(spec)
     if join_lock:
@@ -285,8 +290,8 @@ def _clean_up(spec: NodeSpec, state: NativeState, record: Record) -> Plan | None
     return None
 
 
-def _drop(former: SwarmNode) -> Change:
-    """The Swarm removes no manager, so that one is demoted first, and removed in a later round."""
+def _remove_former_entry(former: SwarmNode) -> Change:
+    """Remove an entry. A manager cannot be removed, so it is only demoted in this round."""
     if former.role == "manager":
         reason = f"demote the former {former.name} in the Swarm ({former.id})"
         return ChangeSwarmNode(former.id, reason, role="worker")
@@ -301,7 +306,7 @@ def _join(spec: NodeSpec, state: NativeState, record: Record) -> Plan:
         return _join_as_manager(spec, state, record)
     managers = _managers_to_join(state)
     if not managers:
-        return wait(_MANAGER_TO_JOIN)
+        return wait(_AWAITED_MANAGER)
     join = JoinSwarm(
         address=state.address,
         managers=managers,
@@ -323,8 +328,8 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: Record) -> Plan
             fix=f"to begin another: nodeagent consul kv delete {keys.state}",
         )
     if not managers:
-        return wait(_MANAGER_TO_JOIN)
-    session = _join_session(spec, state, at_once=2 if len(state.managers) == 1 else 1)
+        return wait(_AWAITED_MANAGER)
+    session = _join_lock_session(spec, state, max_holders=2 if len(state.managers) == 1 else 1)
     if isinstance(session, Plan):
         return session
     join = JoinSwarm(
@@ -342,63 +347,63 @@ def _managers_to_join(state: NativeState) -> tuple[str, ...]:
 
     No list is kept on disk: a node that can read the join token can read the catalogue, too.
     """
-    own = _manager_at(state.address)
-    other_managers = sorted(state.managers.keys() - {own})
+    own_endpoint = _manager_endpoint(state.address)
+    other_managers = sorted(state.managers.keys() - {own_endpoint})
     healthy_managers = [manager for manager in other_managers if state.managers[manager]]
     return tuple(healthy_managers or other_managers)
 
 
-def _manager_at(address: str) -> str:
+def _manager_endpoint(address: str) -> str:
     """Return a manager's address as managers are registered in Consul, with the port."""
     return f"{address}:{paths.SWARM_MANAGER_PORT}"
 
 
-def _join_session(spec: NodeSpec, state: NativeState, at_once: int = 1) -> str | Plan:
-    """Return the session with which this node holds a join lock, or how to get one.
+def _join_lock_session(spec: NodeSpec, state: NativeState, max_holders: int = 1) -> str | Plan:
+    """Return the session with which this node holds a join lock, or the plan to get one.
 
-    `at_once` is how many servers may hold one now.
+    `max_holders` is how many servers may hold one now.
     """
     own_lock = state.own_join_lock(spec)
     if own_lock:
         return state.entry(own_lock).session
     locks = {key: state.entry(key) for key in Keys.of(spec).join_locks}
     holders = [lock.value for lock in locks.values() if lock.session]
-    if len(holders) >= at_once:
+    if len(holders) >= max_holders:
         return wait(f"{holders[0]} to finish joining the Swarm as manager")
     key = next(key for key, lock in locks.items() if not lock.session)
     reason = "take the managers' join lock"
     return change(TakeLock(key, state.node, locks[key].index, reason))
 
 
-def _move(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
-    """This machine has another address than its Engine gives the others: leave, then join again.
+def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
+    """The machine's address is not the one that its Engine advertises: leave, then join again.
 
-    Nothing can tell a manager's Engine its new address (docs/decisions/0014). Its old entry stays
-    in the managers' quorum until it is demoted, so the others have to have a quorum without it.
+    A manager's Engine cannot be given a new address (docs/decisions/0014). Its old entry counts in
+    the managers' quorum until it is demoted, so the others need a quorum without it.
     """
     reason = f"this machine's address was {swarm.address} and is {state.address} now"
     if not spec.is_server:
         return change(LeaveSwarm(reason))
-    own = (_manager_at(swarm.address), _manager_at(state.address))
-    other_managers = [manager for manager in state.managers if manager not in own]
-    silent_managers = [manager for manager in other_managers if not state.managers[manager]]
-    answering = len(other_managers) - len(silent_managers)
+    own_endpoints = (_manager_endpoint(swarm.address), _manager_endpoint(state.address))
+    other_managers = [manager for manager in state.managers if manager not in own_endpoints]
+    unreachable_managers = [manager for manager in other_managers if not state.managers[manager]]
+    answering = len(other_managers) - len(unreachable_managers)
     managers = len(other_managers) + 1
     needed = majority(max(spec.servers, managers))
     if answering < needed:
-        silent = _name_silent(state, silent_managers)
+        unreachable = _describe_unreachable(state, unreachable_managers)
         return block(
             f"this server's address was {swarm.address} and is {state.address} now; it can re-join "
-            f"the Swarm once {needed} of the other managers answer: {silent}",
+            f"the Swarm once {needed} of the other managers answer: {unreachable}",
             fix=f"bring them back, or give this machine {swarm.address} back",
         )
-    session = _join_session(spec, state)
+    session = _join_lock_session(spec, state)
     if isinstance(session, Plan):
         return session
     return change(LeaveSwarm(reason, session))
 
 
-def _name_silent(state: NativeState, managers: Sequence[str]) -> str:
+def _describe_unreachable(state: NativeState, managers: Sequence[str]) -> str:
     """Say that these managers (by ip:port) do not answer, by their nodes' names if known."""
     if not managers:
         return "there are none"
@@ -421,15 +426,15 @@ def _is_made_by_cluster(spec: NodeSpec, swarm: SwarmInfo) -> bool:
 
 def _is_left_over(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> bool:
     """Whether an agent of this cluster made this Engine's Swarm, and nobody uses it."""
-    return _is_made_by_cluster(spec, swarm) and state.is_bare
+    return _is_made_by_cluster(spec, swarm) and state.is_empty
 
 
 def _refuse_other_swarm(swarm: SwarmInfo, own_swarm: str, needed_elsewhere: str = "") -> Plan:
-    """Have an operator decide about a Swarm that may be in use.
+    """Block, so that an operator decides about a Swarm that may be in use.
 
     `own_swarm` completes "this cluster …". `needed_elsewhere` is the id of the Swarm that another
-    server has to be in before this one is left: one that all its managers leave is gone, with its
-    services.
+    server has to be in before this one is left: once all its managers leave a Swarm, it is gone
+    with its services.
     """
     swarm_id = swarm.cluster_id or "id unknown"
     condition = "nobody needs that one"

@@ -1,8 +1,8 @@
-"""What a node looks at before it decides on its membership in the cluster's native Swarm.
+"""Observes what a node needs to know about its membership in the cluster's native Swarm.
 
-The Engine's own answer and the cluster's record are enough for most rounds. `observe` asks further
-questions only in the cases that need the answers, each in a function of its own: the address has
-changed, the Engine waits for managers, it is in another Swarm, or it has just joined again.
+The Engine's own info and the cluster's record are enough for most rounds. `observe` makes further
+queries only in the cases that need them, each in a function of its own: the address has changed,
+the Engine waits for managers, it is in another Swarm, or it has just joined again.
 """
 
 from __future__ import annotations
@@ -39,30 +39,30 @@ _OTHER_POOLS = ("10.64.0.0/10", "10.128.0.0/10", "10.192.0.0/10", "192.168.128.0
 
 @dataclass(frozen=True)
 class NativeState:
-    """This node's Engine, the cluster's record, and what some cases need beside them."""
+    """This node's Engine, the cluster's record, and further facts that some cases need."""
 
     node: str
     address: str  # this machine's in the cluster, without a port
     swarm: SwarmInfo | None  # None: the Engine does not answer
     entries: Entries  # the keys about the Swarm that this node's role can read
     managers: Mapping[str, bool]  # ip:port of those in Consul's catalogue, and whether they answer
-    is_bare: bool = False  # this Engine's Swarm has no other node, service, secret or config
+    is_empty: bool = False  # this Engine's Swarm has no other node, service, secret or config
     pool: str = ""  # for the networks of a new Swarm; "": the Engine's default
     adoption: Adoption | None = None
 
-    # Only where this machine has another address than its Engine gave the Swarm:
+    # Only if this machine's address is not the one that its Engine advertises:
     names: Mapping[str, str] = field(default_factory=dict)  # all nodes' names by their addresses
     # Only while this server has a new Swarm to itself:
     new_ingress: overlay_mtu.ReplaceIngress | None = None
     # Only where this Engine is no manager:
-    standing: Entry = ABSENT  # the servers' answer whether the Swarm still lists this Engine
-    estrangement: manager_redirect.Estrangement | None = None  # from a Swarm that was restored
+    removal_status: Entry = ABSENT  # the servers' answer whether the Swarm has removed this Engine
+    lost_managers: manager_redirect.LostManagers | None = None  # after a restore
     restore_with_old_keys: Restored | None = None  # for which the Engine needs a restart
     # Only where this server manages another Swarm than the recorded one:
-    is_servers_choice: bool = False  # and a majority of the servers do
+    is_swarm_of_most_servers: bool = False  # a majority of the servers manage this one
     # Only for a manager that holds the join lock:
-    former: tuple[SwarmNode, ...] = ()  # what it was in the Swarm before it joined again
-    machine: str = ""  # its node id in Consul
+    former_entries: tuple[SwarmNode, ...] = ()  # its entries from before it joined again
+    machine_id: str = ""  # its node id in Consul
 
     def entry(self, key: str) -> Entry:
         """Return a key of Consul's KV; ABSENT if it is not there."""
@@ -74,31 +74,31 @@ class NativeState:
         return next((key for key in locks if self.entry(key).held_by(self.node)), "")
 
     @property
-    def has_moved(self) -> bool:
+    def has_new_address(self) -> bool:
         """Whether the Engine is in its Swarm at an address that this machine no longer has."""
         if self.swarm is None:
             return False
         if self.is_adopted and self.adoption and self.adoption.address == self.address:
-            return False  # its owner may have given the Swarm another one
+            return False  # the owner may have advertised another one on purpose
         return self.swarm.address not in ("", self.address)
 
     @property
     def is_adopted(self) -> bool:
-        """Whether the Engine is still the member of its owner's Swarm that it was at first."""
+        """Whether the Engine is still the same Swarm member that it was when it was adopted."""
         if self.swarm is None or self.adoption is None:
             return False
         return self.swarm.node_id in ("", self.adoption.node_id) and self.swarm.state != "inactive"
 
     @property
-    def is_managing(self) -> bool:
-        """Whether the Engine is a manager, in a Swarm that it has joined to the end."""
+    def is_active_manager(self) -> bool:
+        """Whether the Engine is a manager, in a Swarm that it has finished joining."""
         if self.swarm is None:
             return False
         return self.swarm.is_manager and self.swarm.state == "active"
 
 
 def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeState:
-    """Look at this node's membership; `engine` is None when the Engine does not answer."""
+    """Observe this node's membership; `engine` is None when the Engine does not answer."""
     swarm = engine.swarm if engine else None
     readable_keys = "swarm/" if spec.is_server else "worker/"
     interfaces = host.network.interfaces()
@@ -109,48 +109,48 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
         entries=host.consul.get(f"{spec.key_prefix}{readable_keys}"),
         managers=host.consul.instances(MANAGER_SERVICE),
         pool=free_pool(interfaces),
-        is_bare=_is_bare(host, swarm),
+        is_empty=_is_empty_swarm(host, swarm),
         adoption=Adoption.read(host.files),
     )
     if engine is None or swarm is None:
         return state
-    is_new = state.is_bare and not state.is_adopted
+    is_new = state.is_empty and not state.is_adopted
     if is_new and "initialised" in state.entry(Keys.of(spec).state).value:
         state = replace(state, new_ingress=overlay_mtu.ingress_to_replace(host, engine.version))
-    if state.has_moved:
+    if state.has_new_address:
         return _with_answering_managers(host, state)
     if swarm.node_id and not swarm.is_manager:
-        estrangement = manager_redirect.observe(spec, host, swarm, state.entries, state.managers)
-        is_estranged = estrangement is not None
+        lost_managers = manager_redirect.observe(spec, host, swarm, state.entries, state.managers)
+        has_lost_managers = lost_managers is not None
         restored = manager_redirect.restore_with_old_keys(
-            spec, host, swarm, state.entries, is_estranged=is_estranged
+            spec, host, swarm, state.entries, has_lost_managers=has_lost_managers
         )
-        state = replace(state, estrangement=estrangement, restore_with_old_keys=restored)
-        return _with_standing(spec, host, state)
+        state = replace(state, lost_managers=lost_managers, restore_with_old_keys=restored)
+        return _with_removal_status(spec, host, state)
     if _is_in_another_swarm(spec, state, swarm):
-        is_servers_choice = _is_swarm_of_most_servers(spec, host)
-        return replace(state, is_servers_choice=is_servers_choice)
-    if state.is_managing and state.own_join_lock(spec):
+        is_swarm_of_most_servers = _is_swarm_of_most_servers(spec, host)
+        return replace(state, is_swarm_of_most_servers=is_swarm_of_most_servers)
+    if state.is_active_manager and state.own_join_lock(spec):
         return _with_former_entries(spec, host, state, swarm)
     return state
 
 
-def _is_bare(host: Host, swarm: SwarmInfo | None) -> bool:
+def _is_empty_swarm(host: Host, swarm: SwarmInfo | None) -> bool:
     """Whether this Engine's Swarm has no other node, and nothing in it."""
     if swarm is None or swarm.state != "active":
         return False
     return swarm.nodes == 1 and host.engine.swarm_is_bare()
 
 
-def _with_standing(spec: NodeSpec, host: Host, state: NativeState) -> NativeState:
-    """Read what the servers say of an Engine that cannot ask the managers itself."""
+def _with_removal_status(spec: NodeSpec, host: Host, state: NativeState) -> NativeState:
+    """Add the servers' answer for an Engine that cannot query the managers itself."""
     key = saved_labels.standing_key(spec, state.node)
     entries = host.consul.get(key)
-    return replace(state, standing=entries.get(key, ABSENT))
+    return replace(state, removal_status=entries.get(key, ABSENT))
 
 
 def _with_answering_managers(host: Host, state: NativeState) -> NativeState:
-    """Ask each manager itself: Consul may have the last word of a node before it went down."""
+    """Connect to each manager: Consul may still show a node's last status before it went down."""
     managers = {}
     for address, is_healthy in state.managers.items():
         managers[address] = is_healthy and host.network.reaches(address)
@@ -162,9 +162,9 @@ def _with_answering_managers(host: Host, state: NativeState) -> NativeState:
 def _with_former_entries(
     spec: NodeSpec, host: Host, state: NativeState, swarm: SwarmInfo
 ) -> NativeState:
-    """Add what this manager was before it joined again, and whether it was leaving then."""
+    """Add this manager's entries from before it joined again, and whether it was leaving then."""
     registered = dict(host.consul.registrations(NODE_SERVICE))
-    registered.pop(state.node, None)  # it may name the former entry yet
+    registered.pop(state.node, None)  # it may still name the former entry
     ids_in_use = {swarm.node_id, *swarm_nodes.ids_in_use(registered)}
     nodes = host.engine.swarm_nodes()
     former = swarm_nodes.former_entries(nodes, state.node, ids_in_use)
@@ -174,9 +174,9 @@ def _with_former_entries(
     leaving = host.consul.get(keys.leaving(state.node))
     return replace(
         state,
-        former=tuple(former),
+        former_entries=tuple(former),
         entries={**state.entries, **leaving},
-        machine=_machine_id(host, state.node),
+        machine_id=_machine_id(host, state.node),
     )
 
 
@@ -190,7 +190,7 @@ def _machine_id(host: Host, node: str) -> str:
 
 def _is_in_another_swarm(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> bool:
     """Whether this server manages a Swarm with a leader that is not the recorded one."""
-    if not spec.is_server or not state.is_managing:
+    if not spec.is_server or not state.is_active_manager:
         return False
     if swarm.error:
         return False
@@ -214,15 +214,15 @@ def _is_swarm_of_most_servers(spec: NodeSpec, host: Host) -> bool:
 
 
 def free_pool(interfaces: Sequence[Interface]) -> str:
-    """Return where a new Swarm's networks hide none of this machine's; "" for the Engine's default.
+    """Return an address pool that overlaps none of this machine's networks; "" for the default.
 
-    Many providers have their private networks in the default range, too: containers would not reach
-    the machines there.
+    Many providers have their private networks in the Engine's default range, too. Containers would
+    then not reach the machines there.
     """
-    surroundings = [_surroundings(interface) for interface in interfaces]
+    networks = [_enclosing_network(interface) for interface in interfaces]
 
     def is_free(pool: IPv4Network) -> bool:
-        return not any(pool.overlaps(network) for network in surroundings)
+        return not any(pool.overlaps(network) for network in networks)
 
     if is_free(_FIRST_DEFAULT_NETWORKS):
         return ""
@@ -232,8 +232,8 @@ def free_pool(interfaces: Sequence[Interface]) -> str:
     return ""
 
 
-def _surroundings(interface: Interface) -> IPv4Network:
-    """A machine knows its own part; the network around it is a /16 or larger, as a rule."""
+def _enclosing_network(interface: Interface) -> IPv4Network:
+    """Return the network around an interface's subnet, which is usually a /16 or larger."""
     address, _, prefix_length = interface.address.partition("/")
     network_length = min(int(prefix_length), 16)
     return IPv4Network(f"{address}/{network_length}", strict=False)

@@ -1,23 +1,23 @@
 """The step `members`: one server removes, drains and promotes the cluster's other nodes.
 
-The acting server is the first by name, of those that have a vote and whose own check passes. There
+The acting server is the first by name of those that have a vote and whose own check passes. There
 is no lock, because every change here can be made twice without harm. The acting server
 
-- removes old entries of living machines from the Swarm, and demotes dead managers that were
+- removes old entries of running machines from the Swarm, and demotes dead managers that were
   replaced,
 - drains nodes that leave,
 - promotes workers that have become servers,
 - removes nodes that left, or that were gone for the whole grace period.
 
-Every server, acting or not, gives a node that joins the Swarm again what it had there
-(`places.py`), has nodes register again that the Swarm lists as down by mistake (`unheard.py`), and
-names workers that Consul has forgotten (`forgotten.py`).
+Every server, acting or not, restores the labels and availability of a node that joins the Swarm
+again (`saved_labels.py`), makes nodes register again that the Swarm wrongly lists as down
+(`stale_node_status.py`), and reports workers whose tokens Consul has lost (`orphaned_workers.py`).
 
-The trouble that this step sees is another node's, so an error in it leaves its own node ready, and
-the step is tried again. A worker's root must not be able to have other nodes promoted, demoted or
-removed: host names and registrations count only where `MembersState.is_at` confirms them.
+The problems that this step sees are other nodes', so after an error its own node stays ready, and
+the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
+removed: hostnames and registrations count only if `MembersState.is_at_node_address` confirms them.
 
-`members_state.py` has what is observed, and `absence.py` the grace periods. The reasons are in
+`members_state.py` has what is observed, and `absent_nodes.py` the grace periods. The reasons are in
 `docs/decisions/0015-who-is-gone.md`.
 """
 
@@ -39,6 +39,7 @@ from nodeagent.converge.cluster_changes import (
     SetMinQuorum,
     UpdateRecord,
 )
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import NODE_SERVICE, SwarmNode
@@ -48,10 +49,10 @@ from nodeagent.steps.consul import acl
 from nodeagent.steps.node.adoption import ADOPTED
 from nodeagent.steps.node.identity import NODE_NAME
 from nodeagent.steps.records import swarm_record
-from nodeagent.steps.records.drain_records import is_able
+from nodeagent.steps.records.drain_records import supports_drains
 from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.swarm import absent_nodes as absence
 from nodeagent.steps.swarm import (
+    absent_nodes,
     mode,
     orphaned_workers,
     overlay_mtu,
@@ -61,15 +62,15 @@ from nodeagent.steps.swarm import (
 )
 from nodeagent.steps.swarm.members_state import (
     MembersState,
+    demotion_obstacle,
     departures,
     node_names,
-    why_managers_needed,
-    why_needed,
+    removal_obstacle,
 )
 
 
 def observe(spec: NodeSpec, host: Host) -> MembersState | None:
-    """Return None on a worker; little more than whose turn it is on a server that does not act."""
+    """Return None on a worker. The acting server observes more than the other servers do."""
     if not spec.is_server:
         return None
     state = observe_servers(host)
@@ -81,14 +82,10 @@ def observe(spec: NodeSpec, host: Host) -> MembersState | None:
     if spec.is_secured:
         tokens = host.consul.tokens().values()  # the step `access` has asked for them, too
         state = replace(state, token_holders=frozenset(map(acl.holder, tokens)))
-    state = replace(
-        state,
-        unheard=host.files.read(paths.STALE_NODE_STATUS),
-        monotonic_s=host.clock.monotonic(),
-    )
+    state = replace(state, stale_status=GracePeriod.observe(host, paths.STALE_NODE_STATUS))
     if state.acting != state.node:
         return state
-    return _observe_as_acting(spec, host, state, is_classic=is_classic)
+    return _observe_on_acting_server(spec, host, state, is_classic=is_classic)
 
 
 def observe_nodes(
@@ -103,25 +100,26 @@ def observe_nodes(
     )
 
 
-def observe_as_able(spec: NodeSpec, host: Host) -> MembersState | None:
-    """Return the native Swarm's cluster on one server, and None on all other nodes.
+def observe_on_drain_server(spec: NodeSpec, host: Host) -> MembersState | None:
+    """Return the cluster's state on the server that handles drains and labels; else None.
 
-    It is chosen as the acting one is, but among those of a release that drains and gives labels.
+    That server is chosen like the acting one, but among those whose release supports both. A
+    classic Swarm has none.
     """
     if not spec.is_server:
         return None
     registered = host.consul.registrations(NODE_SERVICE)
-    unable = {node for node, service in registered.items() if not is_able(service)}
-    # A worker's root can register anything. Then several servers act, which does no harm.
-    unable.discard(host.network.hostname())
-    state = observe_servers(host, but=unable)
+    unsupported = {node for node, service in registered.items() if not supports_drains(service)}
+    # Root on a worker can register anything. Then several servers act, which does no harm.
+    unsupported.discard(host.network.hostname())
+    state = observe_servers(host, excluded=unsupported)
     if state.acting != state.node or mode.decide(spec, host, host.engine.info()).is_classic:
         return None
     return observe_nodes(spec, host, state, is_classic=False)
 
 
-def observe_servers(host: Host, but: Collection[str] = ()) -> MembersState:
-    """Find out which server is to act."""
+def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
+    """Return a state with Consul's members and voters, and the acting server chosen among them."""
     node = host.network.hostname()
     passing = host.consul.passing(NODE_SERVICE)
     voters = host.consul.voters()  # names by node ids
@@ -134,14 +132,14 @@ def observe_servers(host: Host, but: Collection[str] = ()) -> MembersState:
     )
     own_members = [member for member in state.members if member.name == node]
     has_vote = any(member.node_id in voters for member in own_members)
-    candidates = state.alive.intersection(state.voters).difference(but)
+    candidates = state.alive.intersection(state.voters).difference(excluded)
     if candidates & passing:  # else they may all be waiting for this very step
         candidates &= passing
     acting = min(candidates, default="")
     return replace(state, acting=acting, has_vote=has_vote)
 
 
-def _observe_as_acting(
+def _observe_on_acting_server(
     spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
 ) -> MembersState:
     join_tokens = () if is_classic else host.engine.swarm_tokens()
@@ -152,12 +150,13 @@ def _observe_as_acting(
         join_tokens=tuple(map(Secret, join_tokens)),
         min_quorum=host.consul.min_quorum(),
     )
-    tasks = _tasks_of_leavers(spec, host, state)
-    state = replace(state, tasks=tasks, failed_outsiders=_failed_outsiders(spec, host, state))
-    evidence = {}
-    for node in absence.overdue_nodes(spec, state):
-        evidence[node] = _evidence(spec, host, node)
-    state = replace(state, evidence=evidence)
+    tasks = _count_tasks_on_leaving_nodes(spec, host, state)
+    foreign_members = _failed_foreign_members(spec, host, state)
+    state = replace(state, tasks=tasks, failed_foreign_members=foreign_members)
+    objections = {}
+    for node in absent_nodes.overdue_nodes(spec, state):
+        objections[node] = _provider_objection(spec, host, node)
+    state = replace(state, provider_objections=objections)
     if not spec.is_secured:
         return state
     is_removing = any(_nodes_to_remove(spec, state))
@@ -170,28 +169,30 @@ def _observe_as_acting(
     )
 
 
-def _tasks_of_leavers(spec: NodeSpec, host: Host, state: MembersState) -> dict[str, int]:
+def _count_tasks_on_leaving_nodes(
+    spec: NodeSpec, host: Host, state: MembersState
+) -> dict[str, int]:
     """Count the tasks that are left on nodes which ask to be drained, by their ids in the Swarm."""
     listed_ids = {entry.id for entry in state.swarm}
     tasks = {}
-    for leaver in departures(spec, state):
-        swarm_id = leaver.swarm_id
-        if leaver.is_to_be_drained and swarm_id in listed_ids:
+    for departure in departures(spec, state):
+        swarm_id = departure.swarm_id
+        if departure.is_to_be_drained and swarm_id in listed_ids:
             tasks[swarm_id] = host.engine.swarm_tasks(swarm_id)
     return tasks
 
 
-def _failed_outsiders(spec: NodeSpec, host: Host, state: MembersState) -> tuple[str, ...]:
-    """Return the failed members of the gossip pool that are no nodes of the cluster.
+def _failed_foreign_members(spec: NodeSpec, host: Host, state: MembersState) -> tuple[str, ...]:
+    """Return the failed members of the gossip pool that are not nodes of the cluster.
 
-    Gossip brings a removed node back if another has not heard of its end yet, and Consul then lists
-    it as failed for three days. A member with services is the owner's, and stays.
+    A removed node reappears in gossip if another has not yet learnt of its removal, and Consul then
+    lists it as failed for three days. A member with services is the owner's, and stays.
     """
     known_names = {*node_names(spec, state), *state.alive}
     names = []
     for member in state.members:
         name = member.name
-        if member.server or name in known_names or state.in_swarm(name):
+        if member.server or name in known_names or state.swarm_entries(name):
             continue
         is_listed = name in state.catalogue and re.fullmatch(NODE_NAME, name)
         if is_listed and not host.consul.has_services(name):
@@ -199,15 +200,15 @@ def _failed_outsiders(spec: NodeSpec, host: Host, state: MembersState) -> tuple[
     return tuple(names)
 
 
-def _evidence(spec: NodeSpec, host: Host, node: str) -> str:
-    """Ask the provider whether it still has a machine; return its objection to removing it, or "".
+def _provider_objection(spec: NodeSpec, host: Host, node: str) -> str:
+    """Ask the provider whether it still has a machine; return its objection to removal, or "".
 
     The owner's program (`reaper.evidence`) succeeds when the machine is gone for good.
     """
     if spec.reaper.evidence is None:
         return ""
     try:
-        host.systemd.notify(WATCHDOG="1")  # many may be due at once, and each takes its time
+        host.systemd.notify(WATCHDOG="1")  # many may be due at once, and each call is slow
         host.systemd.execute(spec.reaper.evidence, node)
     except HostError as error:
         return error.cause
@@ -217,9 +218,10 @@ def _evidence(spec: NodeSpec, host: Host, node: str) -> str:
 def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
     if state is None:
         return done("the servers manage the members")
-    if not state.has_vote:  # whoever replaces one server after another waits for this
+    if not state.has_vote:  # a rolling replacement of servers waits for this
         return wait("Consul to give this server a vote")
-    changes = [*_restore_places(spec, state)]  # before old entries go: they tell what a node had
+    # This comes before old entries are removed, because they have the labels to restore.
+    changes = [*_restore_labels_and_report_removals(spec, state)]
     changes += stale_node_status.reconnect(state)
     if state.acting != state.node:
         if changes:
@@ -230,94 +232,96 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
     changes += overlay_mtu.record_smallest(spec, state.registered, state.entries)
-    changes += absence.notes(spec, state)
+    changes += absent_nodes.update_absence_records(spec, state)
     changes += _deregister_replaced(state)
-    changes += map(RemoveFromConsul, state.failed_outsiders)
+    changes += map(RemoveFromConsul, state.failed_foreign_members)
     changes += _remove_old_entries(state)
     changes += _demote_dead_managers(spec, state)
-    changes += _drain_leavers(spec, state)
+    changes += _drain_leaving_nodes(spec, state)
     changes += _promote_server(spec, state)
     for node in _nodes_to_remove(spec, state):
-        if not why_needed(state, node):
+        if not removal_obstacle(state, node):
             changes += _remove_node(spec, state, node)
     if changes:
         return change(*changes)
     summary = _summary(spec, state)
-    return done(summary, is_pending=_is_pending(spec, state), notice=orphaned_workers.notice(state))
+    return done(
+        summary, is_pending=_is_change_expected(spec, state), notice=orphaned_workers.notice(state)
+    )
 
 
 def _summary(spec: NodeSpec, state: MembersState) -> str:
-    sentences = [*absence.summaries(spec, state)]
-    for leaver in departures(spec, state):
-        if leaver.is_to_be_drained:
-            tasks = state.tasks.get(leaver.swarm_id, 0)
-            sentences.append(f"{leaver.node} is leaving, and tasks are left on it: {tasks}")
-    if sentences:
-        return "; ".join(sentences)
+    messages = [*absent_nodes.summaries(spec, state)]
+    for departure in departures(spec, state):
+        if departure.is_to_be_drained:
+            tasks = state.tasks.get(departure.swarm_id, 0)
+            messages.append(f"{departure.node} is leaving, and tasks are left on it: {tasks}")
+    if messages:
+        return "; ".join(messages)
     nodes = node_names(spec, state)
     return f"nodes: {len(nodes)}, and none is gone"
 
 
-def _is_pending(spec: NodeSpec, state: MembersState) -> bool:
-    """Whether something here is about to change, so that it is worth looking again soon."""
-    for leaver in departures(spec, state):
-        if leaver.is_to_be_drained:
+def _is_change_expected(spec: NodeSpec, state: MembersState) -> bool:
+    """Whether something here is about to change, so that the step should run again soon."""
+    for departure in departures(spec, state):
+        if departure.is_to_be_drained:
             return True
-        if (leaver.has_left or leaver.is_released) and leaver.node in state.alive:
+        if (departure.has_left or departure.is_released) and departure.node in state.alive:
             return True
-    return absence.ends_soon(spec, state)
+    return absent_nodes.is_removal_near(spec, state)
 
 
 # -- nodes that leave on purpose
 
 
-def _drain_leavers(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
-    """Drain a node that asks for it, and tell it when no task is left."""
+def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Drain each node that requests it in order to leave, and report when no task is left."""
     keys = Keys(spec.key_prefix)
-    for leaver in departures(spec, state):
-        node = leaver.node
+    for departure in departures(spec, state):
+        node = departure.node
         key = keys.leaving(node)
         is_back = node in state.alive and node in state.passing
-        if leaver.has_left and is_back:
+        if departure.has_left and is_back:
             yield DeleteKeys((key,), f"{node} has left, and is back")
-        if not leaver.is_to_be_drained:
+        if not departure.is_to_be_drained:
             continue
-        entries = state.in_swarm(node)
-        entry = swarm_nodes.by_id(entries, leaver.swarm_id)
+        entries = state.swarm_entries(node)
+        entry = swarm_nodes.by_id(entries, departure.swarm_id)
         if entry is not None and entry.availability != "drain":
             reason = f"drain {node}, which leaves"
             yield ChangeSwarmNode(entry.id, reason, availability="drain")
         elif entry is None or not state.tasks.get(entry.id):
-            notice = f"drained {leaver.swarm_id}"
+            new_value = f"drained {departure.swarm_id}"
             seen_index = state.entry(key).index
-            reason = f"tell {node} that it is drained"
-            yield UpdateRecord(key, notice, seen_index, reason)
+            reason = f"report to {node} that it is drained"
+            yield UpdateRecord(key, new_value, seen_index, reason)
 
 
 # -- nodes that are removed
 
 
 def _nodes_to_remove(spec: NodeSpec, state: MembersState) -> Iterator[str]:
-    """Yield who left on purpose, and who was gone for long enough without an objection."""
-    for leaver in departures(spec, state):
-        if leaver.has_left and state.is_gone(leaver.node):
-            yield leaver.node
-        if leaver.is_released and leaver.node not in state.alive:
-            yield leaver.node
-    for node in absence.overdue_nodes(spec, state):
-        if not state.evidence.get(node):
+    """Yield the nodes that left on purpose, and those gone for long enough without objection."""
+    for departure in departures(spec, state):
+        if departure.has_left and state.is_gone(departure.node):
+            yield departure.node
+        if departure.is_released and departure.node not in state.alive:
+            yield departure.node
+    for node in absent_nodes.overdue_nodes(spec, state):
+        if not state.provider_objections.get(node):
             yield node
 
 
 def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]:
-    """Return what takes a node out of the cluster.
+    """Return the changes that remove a node from the cluster.
 
     A manager is demoted first, and the rest follows in a later round: the Swarm refuses to remove a
     manager.
     """
     is_released = any(each.is_released for each in departures(spec, state) if each.node == node)
     entries = []
-    for entry in state.in_swarm(node):
+    for entry in state.swarm_entries(node):
         if not is_released and not _is_renamed(state, node, entry):
             entries.append(entry)
     managers = swarm_nodes.managers(entries)
@@ -342,7 +346,7 @@ def _is_renamed(state: MembersState, node: str, entry: SwarmNode) -> bool:
         if name == node:
             continue
         is_in_use = swarm_nodes.registered_id(service) == entry.id
-        if is_in_use and state.is_at(name, entry):
+        if is_in_use and state.is_at_node_address(name, entry):
             return True
     return False
 
@@ -356,7 +360,7 @@ def _demote(manager: SwarmNode) -> Change:
 
 
 def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
-    """Publish the Swarm's join tokens again where the published ones are void or gone."""
+    """Publish the Swarm's join tokens again if the published ones are outdated or missing."""
     keys = swarm_record.Keys.of(spec)
     record = state.entry(keys.state)
     worker_entry = state.entry(keys.worker_entry)
@@ -377,7 +381,7 @@ def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Ch
 
 
 def _deregister_replaced(state: MembersState) -> Iterator[Change]:
-    """Take out the registrations of former machines whose names new machines have now."""
+    """Deregister former machines whose names now belong to new machines."""
     for member in state.members:
         if not member.alive or not member.node_id:
             continue
@@ -386,8 +390,8 @@ def _deregister_replaced(state: MembersState) -> Iterator[Change]:
             yield DeregisterFormer(member.name)
 
 
-def _restore_places(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
-    """Keep each node's labels and availability, and tell nodes that the Swarm has removed them."""
+def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Save and restore each node's labels and availability, and report removals to the nodes."""
     if not state.swarm:
         return
     machine_ids = {}
@@ -399,23 +403,23 @@ def _restore_places(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     for node, machine_id in machine_ids.items():
         service = state.registered.get(node)  # one that was removed has none until it has joined
         own_id = swarm_nodes.registered_id(service) if service else ""
-        answer = saved_labels.answer(spec, state.entries, node, own_id, listed_ids)
-        if answer is not None:
-            yield answer
+        removal_report = saved_labels.report_removal(spec, state.entries, node, own_id, listed_ids)
+        if removal_report is not None:
+            yield removal_report
         own_entry = state.own_entry(node) if service else None
         if own_entry is None:
             continue
         former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
-        if service and ADOPTED in service.meta:  # what its owner did not give it again is over
+        if service and ADOPTED in service.meta:  # what its owner has not set again is not restored
             former = []
-        yield from saved_labels.follow(spec, state.entries, own_entry, machine_id, former)
+        yield from saved_labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
 
 
 def _remove_old_entries(state: MembersState) -> Iterator[Change]:
-    """Remove old entries of living machines that are in the Swarm under another id now.
+    """Remove old entries of running machines that are in the Swarm under another id now.
 
-    Only entries that are `down`, and that no node calls its own: a leader that was elected a moment
-    ago lists some nodes as `unknown`, and under host names of others (tried with Engine 26.1.5).
+    Only entries that are `down` and that no node has registered are removed: a newly elected leader
+    lists some nodes as `unknown`, and under other nodes' hostnames (tried with Engine 26.1.5).
     """
     ids_in_use = swarm_nodes.ids_in_use(state.registered)
     for node in state.registered:
@@ -423,36 +427,36 @@ def _remove_old_entries(state: MembersState) -> Iterator[Change]:
             continue
         if state.own_entry(node) is None:
             continue
-        for entry in state.in_swarm(node):
+        for entry in state.swarm_entries(node):
             if entry.id in ids_in_use or entry.state != swarm_nodes.DOWN:
                 continue
             if entry.role != "manager":
                 yield RemoveSwarmNode(entry.id, node)
-            elif not why_managers_needed(state, [entry]):
+            elif not demotion_obstacle(state, [entry]):
                 yield _demote(entry)
 
 
 def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
-    """Demote dead managers in whose place others came, without waiting for their grace period.
+    """Demote dead managers that have been replaced, without waiting for their grace period.
 
-    Else three servers that are replaced in one day under new names leave a majority of dead ones.
-    Only managers whose absence is noted: one that is just joining has no host name yet.
+    Otherwise three servers that are replaced in one day under new names leave a majority of dead
+    ones. Only managers with an absence record count: one that is just joining has no hostname yet.
     """
     managers = swarm_nodes.managers(state.swarm)
     reachable = [manager for manager in managers if manager.is_reachable]
     if len(reachable) < spec.servers:
         return
-    absent_nodes = absence.absent_nodes(spec, state)
-    noted_nodes = {node for node, noted in absent_nodes if noted}
-    ids_of_living = set()
+    absences = absent_nodes.absent_nodes(spec, state)
+    recorded_absent = {node for node, record in absences if record}
+    ids_of_alive_nodes = set()
     for node, service in state.registered.items():
         if node in state.alive:
-            ids_of_living.add(swarm_nodes.registered_id(service))
+            ids_of_alive_nodes.add(swarm_nodes.registered_id(service))
     for manager in managers:
         if manager.state != swarm_nodes.DOWN:
             continue
-        is_in_use = manager.id in ids_of_living
-        if not is_in_use and manager.name in noted_nodes:
+        is_in_use = manager.id in ids_of_alive_nodes
+        if not is_in_use and manager.name in recorded_absent:
             yield _demote(manager)
 
 
@@ -460,10 +464,10 @@ def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Chang
 
 
 def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
-    """Make a new server a manager.
+    """Promote a worker that has become a server to manager.
 
-    One at a time, and only while every ready manager is in touch with the others: each promotion
-    enlarges the quorum.
+    One at a time, and only while every ready manager is reachable: each promotion enlarges the
+    quorum.
     """
     ready_nodes = [node for node in state.swarm if node.state == swarm_nodes.READY]
     ready_managers = swarm_nodes.managers(ready_nodes)
@@ -480,7 +484,7 @@ def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
 def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> bool:
     """Whether this worker's entry belongs to a server of the cluster that is not about to leave.
 
-    Keys that only servers can write decide, not what any worker's root can register.
+    Keys that only servers can write decide, not what root on a worker can register.
     """
     name = entry.name.lower()
     keys = Keys(spec.key_prefix)
@@ -491,7 +495,7 @@ def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> boo
     if keys.leaving(name) in state.entries:
         return False
     claimed = state.entry(keys.engine(name))
-    return claimed.value == entry.id and state.is_at(name, entry)
+    return claimed.value == entry.id and state.is_at_node_address(name, entry)
 
 
 STEP = Step("members", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -1,8 +1,8 @@
 """What a server knows of the cluster's other nodes, for the step `members`.
 
 Four sources are compared, because each alone can be wrong about a node: Consul's gossip pool, the
-checks in Consul's catalogue, the Swarm's list of its nodes, and what stands in Consul's KV. The
-functions here only read that state; `members.py` collects it and decides.
+checks in Consul's catalogue, the Swarm's list of its nodes, and Consul's KV store. The functions
+here only read that state; `manage_members.py` collects it and decides.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from nodeagent import paths
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import Secret
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmNode, Token
@@ -24,36 +26,35 @@ from nodeagent.steps.swarm.swarm_nodes import Registrations
 
 @dataclass(frozen=True)
 class MembersState:
-    """The cluster as one server sees it; from `now` on, only the acting server asks for it."""
+    """The cluster as one server sees it. Only the acting server fills the fields from `now` on."""
 
     node: str  # this server
-    acting: str  # the server whose turn it is; "" while none with a vote is alive
+    acting: str  # the server that manages the members; "" while no voter is alive
     members: tuple[Member, ...] = ()  # of Consul's gossip pool, dead ones included
     voters: tuple[str, ...] = ()  # Consul's servers with a vote, dead ones included
     has_vote: bool = True  # this server itself, and not an earlier machine of its name
     passing: frozenset[str] = frozenset()  # nodes whose own check passes
-    registered: Registrations = field(default_factory=dict)  # who each node says it is
+    registered: Registrations = field(default_factory=dict)  # each node's own service
     entries: Entries = field(default_factory=dict)  # the cluster's keys in Consul's KV
     swarm: tuple[SwarmNode, ...] = ()  # none in a classic Swarm
     token_holders: frozenset[str] | None = None  # workers with a token; None without security
-    unheard: str | None = None  # what stands in paths.UNHEARD; see unheard.py
-    monotonic_s: float = 0.0
+    stale_status: GracePeriod = GracePeriod(paths.STALE_NODE_STATUS)  # see stale_node_status.py
 
     now: float = 0.0  # in s since 1970
     catalogue: Mapping[str, str] = field(default_factory=dict)  # the id each was registered under
-    failed_outsiders: tuple[str, ...] = ()  # in gossip, but no nodes, and without services
+    failed_foreign_members: tuple[str, ...] = ()  # in gossip, but not nodes, and without services
     join_tokens: tuple[Secret, ...] = ()  # the Swarm's, a worker's first; none for a classic one
     min_quorum: int = 0  # how many voters Consul keeps, dead ones included
     tasks: Mapping[str, int] = field(default_factory=dict)  # left on nodes that leave, by Swarm id
-    # What the provider says against removing a node, by its name: "" is no objection. Nodes that
-    # it was not asked about are missing.
-    evidence: Mapping[str, str] = field(default_factory=dict)
+    # The provider's objection to removing a node, by its name; "" for no objection. Nodes that it
+    # was not asked about are missing.
+    provider_objections: Mapping[str, str] = field(default_factory=dict)
     tokens: Mapping[str, Token] = field(default_factory=dict)  # by accessor
     policies: Mapping[str, str] = field(default_factory=dict)  # each one's digest, by name
 
     @property
     def alive(self) -> frozenset[str]:
-        """Who answers in Consul's gossip pool."""
+        """The names of the nodes that are alive in Consul's gossip pool."""
         names = [member.name for member in self.members if member.alive]
         return frozenset(names)
 
@@ -61,14 +62,14 @@ class MembersState:
         """Return a key of Consul's KV; ABSENT if it is not there."""
         return self.entries.get(key, ABSENT)
 
-    def in_swarm(self, node: str) -> list[SwarmNode]:
-        """All entries of a node in the Swarm: a machine that was made anew has an old one, too."""
+    def swarm_entries(self, node: str) -> list[SwarmNode]:
+        """Return all entries of a node in the Swarm: a rebuilt machine has an old one, too."""
         return swarm_nodes.entries_of(self.swarm, node)
 
-    def is_at(self, node: str, entry: SwarmNode) -> bool:
-        """Whether the managers see this entry at the address where gossip has the node.
+    def is_at_node_address(self, node: str, entry: SwarmNode) -> bool:
+        """Whether the managers see this entry at the address that the node has in gossip.
 
-        A worker's root can choose its Engine's host name and what is registered under a name, but
+        Root on a worker can choose its Engine's hostname and what is registered under a name, but
         not this address.
         """
         addresses = []
@@ -80,26 +81,26 @@ class MembersState:
     def own_entry(self, node: str) -> SwarmNode | None:
         """Return the ready entry that a node registered as its own, if the managers confirm it."""
         own_id = swarm_nodes.registered_id(self.registered[node])
-        entry = swarm_nodes.by_id(self.in_swarm(node), own_id)
+        entry = swarm_nodes.by_id(self.swarm_entries(node), own_id)
         if entry is None or entry.state != swarm_nodes.READY:
             return None
-        return entry if self.is_at(node, entry) else None
+        return entry if self.is_at_node_address(node, entry) else None
 
     def is_gone(self, node: str) -> bool:
-        """Whether nothing speaks for a node: no gossip, no passing check, no ready entry."""
+        """Whether a node shows no sign of life: no gossip, no passing check, no ready entry."""
         if node in self.alive or node in self.passing:
             return False
-        swarm_states = [entry.state for entry in self.in_swarm(node)]
+        swarm_states = [entry.state for entry in self.swarm_entries(node)]
         return swarm_nodes.READY not in swarm_states
 
 
 @dataclass(frozen=True)
 class Departure:
-    """A node that leaves on purpose, as it and the servers note under `nodes/NODE/leaving`."""
+    """A node that leaves on purpose, as it and the servers record in `nodes/NODE/leaving`."""
 
     node: str
     phase: str  # asked (to be drained) | drained | left | released
-    swarm_id: str  # its entry in the Swarm
+    swarm_id: str  # its node id in the Swarm
 
     @property
     def is_to_be_drained(self) -> bool:
@@ -111,21 +112,21 @@ class Departure:
 
     @property
     def is_released(self) -> bool:
-        """Whether nodeagent has gone from an adopted node, whose Engine stays in the Swarm."""
+        """Whether nodeagent was removed from an adopted node, whose Engine stays in the Swarm."""
         return self.phase == "released"
 
 
 def names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
-    """Return every node that has been in the cluster and was not taken out of it, sorted.
+    """Return every node that has been in the cluster and was not removed from it, sorted.
 
-    Gossip does not tell: a server that was rebooted does not hear of nodes that died before.
+    Gossip is not enough: a rebooted server does not learn of nodes that died before.
     """
     known_names = set(registered)
     for key in entries:
         path = key.removeprefix(spec.key_prefix)
-        key_of_node = re.match(r"(?:nodes|servers|gone)/([^/]+)", path)
-        if key_of_node:
-            known_names.add(key_of_node[1])
+        node_key = re.match(r"(?:nodes|servers|gone)/([^/]+)", path)
+        if node_key:
+            known_names.add(node_key[1])
     valid_names = [name for name in known_names if re.fullmatch(NODE_NAME, name)]
     return sorted(valid_names)
 
@@ -135,27 +136,28 @@ def node_names(spec: NodeSpec, state: MembersState) -> list[str]:
 
 
 def is_disposable(spec: NodeSpec, state: MembersState, node: str) -> bool:
-    """Whether a node says that it is one of a group of workers that come and go."""
+    """Whether a node's traits say that it is one of a group of workers that come and go."""
     traits = Traits.parse(state.entry(Keys(spec.key_prefix).traits(node)).value)
     return traits is not None and traits.is_disposable and node not in state.voters
 
 
 def departures(spec: NodeSpec, state: MembersState) -> Iterator[Departure]:
+    """Yield the nodes that are leaving, or have left, on purpose."""
     keys = Keys(spec.key_prefix)
     for node in node_names(spec, state):
-        notice = state.entry(keys.leaving(node))
-        phase, _, swarm_id = notice.value.partition(" ")
+        leaving = state.entry(keys.leaving(node))
+        phase, _, swarm_id = leaving.value.partition(" ")
         if swarm_nodes.is_id(swarm_id):
             yield Departure(node, phase, swarm_id)
 
 
-def why_needed(state: MembersState, node: str) -> str:
+def removal_obstacle(state: MembersState, node: str) -> str:
     """Return why a node cannot be removed now, or "".
 
     The other managers and the other voters that answer have to be a majority of all there are now.
     Then they are a majority of those that remain, too.
     """
-    objection = why_managers_needed(state, state.in_swarm(node))
+    objection = demotion_obstacle(state, state.swarm_entries(node))
     if objection or node not in state.voters:
         return objection
     other_voters = [voter for voter in state.voters if voter != node]
@@ -167,7 +169,7 @@ def why_needed(state: MembersState, node: str) -> str:
     return f"only {remaining} of {voters} Consul servers answer without it"
 
 
-def why_managers_needed(state: MembersState, entries: Sequence[SwarmNode]) -> str:
+def demotion_obstacle(state: MembersState, entries: Sequence[SwarmNode]) -> str:
     """Return why these entries cannot be demoted now, or ""; workers among them do not matter."""
     managers = swarm_nodes.managers(state.swarm)
     if not any(entry in managers for entry in entries):

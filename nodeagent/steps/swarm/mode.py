@@ -1,11 +1,11 @@
-"""Which kind of Swarm this node is in: the Engine's own (native), or a classic one in containers.
+"""Decides which kind of Swarm this node is in: the Engine's own (native), or a classic one.
 
-`swarm.mode` in the spec decides; `auto` means classic where the Engine can. Once a node has become
-one kind, it stays so: the choice is recorded in paths.SWARM_MODE. The whole cluster's choice stands
-in Consul, and the step `swarm` compares the two.
+`swarm.mode` in the spec decides; `auto` means classic if the Engine supports it. Once a node has
+become one kind, it stays so: the choice is recorded in paths.SWARM_MODE. The whole cluster's choice
+is in Consul, and the step `swarm` compares the two.
 
-In a classic Swarm each Engine keeps its networks in Consul (option `cluster-store`), which Docker
-removed in 23.0, and which some builds of 20.10 leave out.
+A classic Swarm runs in containers, and each Engine keeps its networks in Consul (option
+`cluster-store`), which Docker removed in 23.0, and which some builds of 20.10 leave out.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from nodeagent.spec.spec import Spec
 
 Kind = Literal["classic", "native"]
 
-# Below its data-root as long as the Engine is in a native Swarm (moby daemon/cluster, `stateFile`).
+# Exists below the data-root while the Engine is in a native Swarm (moby daemon/cluster,
+# `stateFile`).
 SWARM_STATE = "swarm/docker-state.json"
 
 
@@ -36,7 +37,7 @@ class Mode:
 
     kind: Kind
     recorded: str = ""  # the kind that it became earlier; "" if it is new
-    cannot: str = ""  # why its Engine can be in no classic Swarm; "" if it can
+    cannot: str = ""  # why its Engine cannot be in a classic Swarm; "" if it can
 
     @property
     def is_classic(self) -> bool:
@@ -45,7 +46,7 @@ class Mode:
 
 
 def decide(spec: Spec, host: Host, info: EngineInfo | None = None) -> Mode:
-    """Choose by the spec, by what this node became earlier, and by what its Engine can.
+    """Choose by the spec, by what this node became earlier, and by what its Engine supports.
 
     `info` is the running Engine's: one that is in a native Swarm already stays there.
     """
@@ -53,15 +54,15 @@ def decide(spec: Spec, host: Host, info: EngineInfo | None = None) -> Mode:
     recorded = record.strip()
     if spec.swarm.mode == "native":
         return Mode("native", recorded)
-    cannot = why_not(host)
+    obstacle = why_not(host)
     is_member = _is_in_native_swarm(host, info)
     if spec.swarm.mode == "classic" or recorded == "classic":
-        if is_member and not cannot:
-            cannot = "it is in a native Swarm (if nobody needs that: docker swarm leave --force)"
-        return Mode("classic", recorded, cannot)
-    can_be_classic = spec.is_secured and not cannot and not is_member
+        if is_member and not obstacle:
+            obstacle = "it is in a native Swarm (if nobody needs that: docker swarm leave --force)"
+        return Mode("classic", recorded, obstacle)
+    can_be_classic = spec.is_secured and not obstacle and not is_member
     if recorded == "native" or not can_be_classic:
-        return Mode("native", recorded, cannot)
+        return Mode("native", recorded, obstacle)
     return Mode("classic", recorded)
 
 
@@ -76,7 +77,7 @@ def _is_in_native_swarm(host: Host, info: EngineInfo | None) -> bool:
 def data_root(host: Host) -> Path:
     """Return where this machine's Engine keeps its data.
 
-    `nodeagent image` asks it of the image that it prepares, where no service manager runs.
+    `nodeagent image` also calls it for the image that it prepares, where no service manager runs.
     """
     command: tuple[Word, ...] = ()
     with contextlib.suppress(HostError):
@@ -91,14 +92,14 @@ def agreed_key(spec: Spec) -> str:
 
 
 def is_to_follow(spec: Spec, chosen: Mode, agreed: str) -> bool:
-    """Whether this node chose classic freely, and can as well join the cluster's native Swarm."""
+    """Whether a new node chose classic only by `auto`, and can join the cluster's native Swarm."""
     if spec.swarm.mode != "auto" or chosen.recorded:
         return False
     return chosen.kind == "classic" and agreed == "native"
 
 
 def why_not(host: Host) -> str:
-    """Return why the installed Engine can be in no classic Swarm; "" if it can."""
+    """Return why the installed Engine cannot be in a classic Swarm; "" if it can."""
     version = host.engine_program.version()
     if not version:
         return "there is no Docker Engine"

@@ -1,11 +1,11 @@
-"""Workers that Consul has forgotten, though they are still in the Swarm.
+"""Reports workers that are still in the Swarm, but whose tokens Consul has lost.
 
-A server whose Consul is empty goes on as on a new machine: it records the Swarm that it is in, and
-makes the tokens that derive from the cluster's secrets. Only a worker knows its own token, and it
-does not ask for another by itself, because servers delete tokens to keep nodes out. So somebody has
-to tell it, and each server says so until then.
+A server whose Consul is empty continues as on a new machine: it records the Swarm that it is in,
+and creates the tokens that derive from the cluster's secrets. Only a worker knows its own token,
+and it does not request another by itself, because servers delete tokens to keep nodes out. So an
+operator has to trigger that, and each server shows a notice until then.
 
-In a classic Swarm nothing but Consul knows the nodes.
+This cannot be detected in a classic Swarm, where only Consul knows the nodes.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from nodeagent.steps.node.identity import NODE_NAME
 from nodeagent.steps.swarm import swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState
 
-ASK_AGAIN = f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then asks for a new token
-MAX_NAMES = 5  # in one sentence
+ASK_AGAIN = f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
+MAX_NAMES = 5  # in one message
 
 
 def notice(state: MembersState) -> str:
-    """Say which workers Consul has forgotten, and what brings them back; "" for none."""
-    workers = _forgotten_workers(state)
+    """Return a message that names the workers without a token, and the fix; "" for none."""
+    workers = _workers_without_token(state)
     if not workers:
         return ""
     names = ", ".join(workers[:MAX_NAMES])
@@ -35,8 +35,8 @@ def notice(state: MembersState) -> str:
     )
 
 
-def _forgotten_workers(state: MembersState) -> list[str]:
-    """Return who is alive in gossip and in the Swarm, at one address, without a token in Consul.
+def _workers_without_token(state: MembersState) -> list[str]:
+    """Return the workers without a token that are alive in gossip and Swarm, at one address.
 
     A new worker has its token before it joins the Swarm.
     """
@@ -48,6 +48,6 @@ def _forgotten_workers(state: MembersState) -> list[str]:
         is_ready_worker = entry.role == "worker" and entry.state == swarm_nodes.READY
         has_name = re.fullmatch(NODE_NAME, name) is not None
         has_token = name in state.token_holders
-        if is_ready_worker and has_name and not has_token and state.is_at(name, entry):
+        if is_ready_worker and has_name and not has_token and state.is_at_node_address(name, entry):
             workers.append(name)
     return sorted(workers)

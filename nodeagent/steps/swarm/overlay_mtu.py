@@ -1,12 +1,12 @@
-"""Overlay networks send no larger packets than the network between the nodes carries.
+"""Keeps the MTU of overlay networks within that of the network between the nodes.
 
-The Engine takes that network for one of 1500 bytes, whatever its interface says, and large answers
-then hang (moby #36689). A node with a smaller MTU says so in Consul's catalogue (step `services`).
-One server records the smallest (`members`), each node notes that on its disk (`services`), and
-gives it to its Engine (`engine`).
+The Engine assumes an MTU of 1500 for that network, whatever its interface has, and large responses
+then hang (moby #36689). A node with a smaller MTU publishes it in Consul's catalogue (step
+`services`). One server records the smallest (`members`), and each node caches that on its disk
+(`services`) and gives it to its Engine (`engine`).
 
-The record only ever falls: each change restarts all Engines, and a node that comes and goes must
-not do that again and again.
+The recorded MTU only ever decreases: each change restarts all Engines, and a node that comes and
+goes must not cause that again and again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, WriteFile
 from nodeagent.converge.cluster_changes import UpdateRecord
-from nodeagent.converge.grace_period import noted_s
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.machine.dockerd_flags import version_of
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
@@ -28,30 +28,29 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import Keys
 from nodeagent.steps.swarm.swarm_nodes import Registrations
 
-USUAL = 1500  # also where an interface has more: the way to other nodes often has not
-LEAST = 1280  # of IPv6 (RFC 8200), and so of any network; a worker's root may say anything
-LASTS_S = 600.0  # somebody who only tries another one is not to restart all Engines
-OPTION_SINCE = (24, 0)  # the first Engine with `default-network-opts`
+USUAL = 1500  # also if an interface has more: the path to other nodes often has not
+MIN_MTU = 1280  # of IPv6 (RFC 8200), and so of any network; root on a worker may report anything
+GRACE_PERIOD_S = 600.0  # briefly trying another MTU must not restart all Engines
+MTU_OPTION_MIN_VERSION = (24, 0)  # the first Engine with `default-network-opts`
 
 
 def parse(text: str | None) -> int:
-    """Return the MTU in a text, within its limits; USUAL for anything else."""
+    """Return the MTU in a text, within its limits; the default for anything else."""
     digits = (text or "").strip()
     if not (digits.isascii() and digits.isdigit() and len(digits) <= len("65536")):
         return USUAL
-    return min(max(int(digits), LEAST), USUAL)
+    return min(max(int(digits), MIN_MTU), USUAL)
 
 
 @dataclass(frozen=True)
 class Mtus:
-    """What this node knows of the network below its overlays."""
+    """The MTUs of the network below this node's overlay networks."""
 
-    interface: int = USUAL  # of the one with the cluster address, now
-    own: int = USUAL  # what this node goes by, and tells the others
-    cluster: int = USUAL
+    interface: int = USUAL  # the current one of the interface with the cluster address
+    own: int = USUAL  # the one that this node uses and publishes
+    cluster: int = USUAL  # the smallest of any node
     is_new: bool = False  # the node has not been in a Swarm yet
-    doubt: str | None = None  # since when the first two differ: see patience.py
-    now_s: float = 0.0  # by the monotonic clock
+    mismatch: GracePeriod = GracePeriod(paths.MTU_MISMATCH)  # since `interface` and `own` differ
 
     @property
     def for_overlays(self) -> int:
@@ -65,8 +64,7 @@ def observe(spec: NodeSpec, host: Host) -> Mtus:
         own=of_node(host),
         cluster=parse(host.files.read(paths.CLUSTER_MTU)),
         is_new=not host.files.exists(paths.SWARM_MODE),
-        doubt=host.files.read(paths.MTU_MISMATCH),
-        now_s=host.clock.monotonic(),
+        mismatch=GracePeriod.observe(host, paths.MTU_MISMATCH),
     )
 
 
@@ -74,33 +72,34 @@ def of_node(host: Host) -> int:
     return parse(host.files.read(paths.OWN_MTU))
 
 
-def follow_interface(mtus: Mtus) -> Change | None:
-    """Go by the interface's MTU: at once on a new node, and else once it has lasted."""
+def track_interface_mtu(mtus: Mtus) -> Change | None:
+    """Adopt the interface's MTU as the node's: at once on a new node, else after a grace period."""
     if mtus.interface == mtus.own:
-        return None if mtus.doubt is None else RemoveFile(paths.MTU_MISMATCH)
-    since_s = noted_s(mtus.doubt)
-    if mtus.is_new or (since_s is not None and mtus.now_s - since_s >= LASTS_S):
+        return mtus.mismatch.clear() if mtus.mismatch.is_started else None
+    elapsed_s = mtus.mismatch.elapsed_s()
+    if mtus.is_new or (elapsed_s is not None and elapsed_s >= GRACE_PERIOD_S):
         return WriteFile(paths.OWN_MTU, f"{mtus.interface}\n", 0o600)
-    if since_s is None:
-        return WriteFile(paths.MTU_MISMATCH, f"{mtus.now_s:.0f}", 0o600)
+    if elapsed_s is None:
+        return mtus.mismatch.start()
     return None
 
 
 def record_smallest(
     spec: NodeSpec, registered: Registrations, entries: Entries
 ) -> Iterator[Change]:
+    """Yield the change that lowers the cluster's MTU in Consul, if a node has a smaller one."""
     key = Keys(spec.key_prefix).mtu
     entry = entries.get(key, ABSENT)
-    told = [(parse(service.meta.get("mtu")), node) for node, service in registered.items()]
-    smallest, node = min(told, default=(USUAL, ""))
+    published = [(parse(service.meta.get("mtu")), node) for node, service in registered.items()]
+    smallest, node = min(published, default=(USUAL, ""))
     if smallest < parse(entry.value):
         reason = f"have overlay networks fit into the {smallest} bytes that {node} can send"
         yield UpdateRecord(key, str(smallest), entry.index, reason)
 
 
-def note(recorded: str, noted: str | None) -> Iterator[Change]:
-    """Keep the cluster's record on this disk: the Engine starts before Consul answers."""
-    if parse(recorded) == parse(noted):
+def note(recorded: str, cached: str | None) -> Iterator[Change]:
+    """Cache the cluster's MTU on this disk, because the Engine starts before Consul answers."""
+    if parse(recorded) == parse(cached):
         return
     if parse(recorded) == USUAL:
         yield RemoveFile(paths.CLUSTER_MTU)
@@ -110,9 +109,10 @@ def note(recorded: str, noted: str | None) -> Iterator[Change]:
 
 @dataclass(frozen=True)
 class ReplaceIngress:
-    """An Engine without the option takes an MTU only for a network that is being created.
+    """Recreate the network `ingress` with an MTU.
 
-    For `ingress` the last harmless chance is before any node has joined the new Swarm.
+    An Engine without `default-network-opts` accepts an MTU only when a network is created. For
+    `ingress`, the last harmless moment for that is before any node has joined the new Swarm.
     """
 
     mtu: int
@@ -125,8 +125,8 @@ class ReplaceIngress:
 
 
 def ingress_to_replace(host: Host, version: str) -> ReplaceIngress | None:
-    """For the only manager of a Swarm that has nothing in it."""
+    """Return the change if `ingress` needs it; call it only on the manager of an empty Swarm."""
     own = of_node(host)
-    if own == USUAL or version_of(version) >= OPTION_SINCE:
+    if own == USUAL or version_of(version) >= MTU_OPTION_MIN_VERSION:
         return None
     return None if DRIVER_MTU in host.engine.swarm_ingress() else ReplaceIngress(own)

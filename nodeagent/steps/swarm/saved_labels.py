@@ -1,28 +1,28 @@
-"""What an owner gave a node of the Swarm follows the machine when it joins again.
+"""Saves each node's labels and availability, and restores them when it joins the Swarm again.
 
-Who leaves the Swarm and joins again is a new node there: active, and without labels. Services that
-are pinned to a label would never run, and a drained machine would get tasks. The old entry may be
-gone by the time anybody looks, so each server keeps in Consul what it sees.
+A machine that leaves the Swarm and joins again is a new node there: active, and without labels.
+Services that are pinned to a label would never run, and a drained machine would get tasks. The old
+entry may be gone by the time a server notices, so each server saves what it sees in Consul.
 
-Every server does this, and not only the one whose turn it is in the step `members`: that one may be
-of an earlier release. All write the same, by compare-and-set.
+Every server does this, not only the acting one of the step `members`, which may run an earlier
+release. All write the same, by compare-and-set.
 
-They also tell a node that its Swarm has removed it, which its own Engine never says: it runs on as
-a worker, or waits for managers that do not know it any more.
+The servers also report to a node that the Swarm has removed it, which its own Engine never shows:
+it keeps running as a worker, or waits for managers that no longer know it.
 
-Here is only what to write; the steps `members` and `swarm` (native.py) call these functions with
-what they have read. Records are read by other releases, too: `Place.parse` needs all four fields.
+This module only plans the changes; the steps `members` and `swarm` (init_join.py) call it with what
+they have observed. Other releases read the records too, and need all four fields.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, replace
+from typing import Annotated
 
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import kv_keys
@@ -32,127 +32,122 @@ from nodeagent.steps.swarm import swarm_nodes
 
 @dataclass(frozen=True)
 class Place:
-    """What a machine has in the Swarm beside its role."""
+    """The labels and the availability that the owner has given a machine in the Swarm."""
 
-    entry: str  # its id there
-    machine: str  # Consul's id of the node; a machine that is made anew has another one
-    labels: Mapping[str, str] = field(default_factory=dict)
-    availability: str = "active"  # active | pause | drain
+    swarm_id: Annotated[str, records.Key("entry")]  # its node id in the Swarm
+    machine: Annotated[str, records.Key("machine")]  # its node id in Consul; new after a rebuild
+    labels: Mapping[str, str]
+    availability: str  # active | pause | drain
 
     @classmethod
-    def of(cls, node: SwarmNode, machine: str) -> Place:
-        """A drain by nodeagent is no part of it: that follows the machine by itself."""
+    def from_node(cls, node: SwarmNode, machine_id: str) -> Place:
+        """Return a node's settings without a cordon, which the step `drain` applies again."""
         return cls(
-            entry=node.id,
-            machine=machine,
+            swarm_id=node.id,
+            machine=machine_id,
             labels={name: value for name, value in node.labels.items() if name != HOLD_LABEL},
             availability=owners_availability(node),
         )
 
     @classmethod
+    def default(cls, machine_id: str) -> Place:
+        """Return the settings of a machine for which there is nothing to restore."""
+        return cls(swarm_id="", machine=machine_id, labels={}, availability="active")
+
+    @classmethod
     def parse(cls, entry: Entry) -> Place | None:
-        """Return what a key in Consul holds; None if that is nothing, or cannot be read."""
-        try:
-            data = json_text.parse(entry.value)
-            labels = {}
-            for name, value in data["labels"].items():
-                labels[str(name)] = str(value)
-            return cls(
-                entry=data["entry"],
-                machine=data["machine"],
-                labels=labels,
-                availability=data["availability"],
-            )
-        except (ValueError, TypeError, KeyError, AttributeError):
-            return None
+        """Return the record in a KV entry; None if it is missing or damaged."""
+        return records.parse(cls, entry.value)
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is as a node that has just joined."""
+        """Whether these are the settings of a node that has just joined."""
         return not self.labels and self.availability == "active"
 
 
 def key(spec: NodeSpec, node: str) -> str:
-    """Where it stands in Consul's KV. Workers cannot write there: labels decide what they get."""
+    """Return the record's key in Consul. Workers cannot write it: labels decide what they get."""
     return f"{spec.key_prefix}swarm/places/{node}"
 
 
-def record(spec: NodeSpec, node: str, place: Place, entries: Entries) -> Change:
-    """Write down a node's place, unless somebody has written since `entries` were read."""
+def _write_record(spec: NodeSpec, node: str, settings: Place, entries: Entries) -> Change:
+    """Save a node's settings, unless somebody has written the key since `entries` were read."""
     record_key = key(spec, node)
     last_read = entries.get(record_key, ABSENT)
     return UpdateRecord(
         record_key,
-        json.dumps(asdict(place)),
+        records.dump(settings),
         last_read.index,
-        f"note the labels and the availability of {node}",
+        f"save the labels and the availability of {node}",
     )
 
 
-def follow(
+def restore_and_save(
     spec: NodeSpec,
     entries: Entries,
     own: SwarmNode,
-    machine: str,
+    machine_id: str,
     former: Sequence[SwarmNode],
 ) -> Iterator[Change]:
-    """Give a node what its machine had, if it has joined again, and keep what it has now.
+    """Restore a node's settings if it has joined again, and save those that it has now.
 
     `entries` are Consul's keys, `own` is the node in the Swarm under the id that it uses, and
-    `former` are the entries of its name that nobody uses any more. `machine` is Consul's id of it.
+    `former` are the unused entries of its name. `machine_id` is its node id in Consul.
     """
     node = own.name
-    current = Place.of(own, machine)
+    current = Place.from_node(own, machine_id)
     ids_left = _ids_left_on_purpose(spec, entries, node)
-    if current.entry in ids_left:  # `nodeagent leave` drains it, and not its owner
+    if current.swarm_id in ids_left:  # it is `nodeagent leave` that drains it, not the owner
         return
-    recorded = _recorded(spec, entries, node)
-    if recorded is not None and recorded.entry == current.entry:
+    recorded = _read_record(spec, entries, node)
+    if recorded is not None and recorded.swarm_id == current.swarm_id:
         if recorded != current:
-            yield record(spec, node, current, entries)
+            yield _write_record(spec, node, current, entries)
         return
 
     # It has joined again, or is seen for the first time.
-    previous = _previous(recorded, machine, former)
-    if previous.entry in ids_left:
-        previous = Place("", machine)
+    previous = _previous_settings(recorded, machine_id, former)
+    if previous.swarm_id in ids_left:
+        previous = Place.default(machine_id)
     # What the owner has given it since then is newer, and stays.
-    labels_back = {}
+    restored_labels = {}
     for name, value in previous.labels.items():
         if name not in current.labels:
-            labels_back[name] = value
+            restored_labels[name] = value
     availability = current.availability
     if availability == "active":
         availability = previous.availability
-    labels = {**labels_back, **current.labels}
+    labels = {**restored_labels, **current.labels}
     restored = replace(current, labels=labels, availability=availability)
     if restored != current:
         yield ChangeSwarmNode(
             own.id,
             f"give {node}, which has joined the Swarm again, its labels and availability back",
             availability=availability if availability != current.availability else "",
-            labels=labels_back,
+            labels=restored_labels,
         )
     if recorded is not None or not restored.is_plain:
-        yield record(spec, node, restored, entries)
+        yield _write_record(spec, node, restored, entries)
 
 
-def keep(spec: NodeSpec, entries: Entries, former: SwarmNode, machine: str) -> Iterator[Change]:
-    """Write down what an entry of the Swarm has before it is removed, unless that is known."""
+def save_before_removal(
+    spec: NodeSpec, entries: Entries, former: SwarmNode, machine_id: str
+) -> Iterator[Change]:
+    """Save the settings of a Swarm entry that is about to be removed, unless they are saved."""
     if former.id in _ids_left_on_purpose(spec, entries, former.name):
         return
-    recorded = _recorded(spec, entries, former.name)
+    recorded = _read_record(spec, entries, former.name)
     if recorded is None:
-        last = Place.of(former, machine)
+        last = Place.from_node(former, machine_id)
         if not last.is_plain:
-            yield record(spec, former.name, last, entries)
-    elif recorded.entry == former.id:  # else the record is of a newer entry
-        last = Place.of(former, recorded.machine)
+            yield _write_record(spec, former.name, last, entries)
+    elif recorded.swarm_id == former.id:  # else the record is of a newer entry
+        last = Place.from_node(former, recorded.machine)
         if last != recorded:
-            yield record(spec, former.name, last, entries)
+            yield _write_record(spec, former.name, last, entries)
 
 
-def _recorded(spec: NodeSpec, entries: Entries, node: str) -> Place | None:
+def _read_record(spec: NodeSpec, entries: Entries, node: str) -> Place | None:
     entry = entries.get(key(spec, node), ABSENT)
     return Place.parse(entry)
 
@@ -160,83 +155,85 @@ def _recorded(spec: NodeSpec, entries: Entries, node: str) -> Place | None:
 def _ids_left_on_purpose(spec: NodeSpec, entries: Entries, node: str) -> list[str]:
     """Return the ids in the Swarm that a node gives up, or has given up, by `nodeagent leave`.
 
-    The value is `STATE ID…`; no id is called like a state.
+    The value is `STATE ID…`; no id equals the name of a state.
     """
     leaving_key = kv_keys.Keys(spec.key_prefix).leaving(node)
     leaving = entries.get(leaving_key, ABSENT)
     return leaving.value.split()
 
 
-def _previous(recorded: Place | None, machine: str, former: Sequence[SwarmNode]) -> Place:
-    """Return what this machine had last: by its old entry, or where that is gone, by the record.
+def _previous_settings(
+    recorded: Place | None, machine_id: str, former: Sequence[SwarmNode]
+) -> Place:
+    """Return this machine's last settings: from its old entry, or else from the record.
 
-    A plain place without an entry stands for nothing. That is also what a new machine gets, which
-    has the name of an earlier one.
+    If there are none, the default is returned. A new machine with the name of an earlier one gets
+    that, too.
     """
-    nothing = Place("", machine)
-    former_places = [Place.of(node, machine) for node in former]
+    default = Place.default(machine_id)
+    former_settings = [Place.from_node(node, machine_id) for node in former]
     if recorded is None:
-        for place in former_places:
-            if not place.is_plain:  # the owner gave it something a moment before it left
-                return place
-        return nothing
+        for settings in former_settings:
+            if not settings.is_plain:  # the owner changed it just before it left
+                return settings
+        return default
 
-    if recorded.machine != machine:
-        return nothing
-    for place in former_places:
-        if place.entry == recorded.entry:
-            return place
+    if recorded.machine != machine_id:
+        return default
+    for settings in former_settings:
+        if settings.swarm_id == recorded.swarm_id:
+            return settings
     return recorded
 
 
-# -- whom the Swarm has removed
+# -- nodes that the Swarm has removed
 
 
 def standing_key(spec: NodeSpec, node: str) -> str:
-    """Where a node asks whether the Swarm still lists its Engine, and has the answer.
+    """Return the key where a node asks whether the Swarm has removed it, and gets the answer.
 
-    `asked ID`, and then `removed ID …`; there is no answer while it is listed.
+    The value is `asked ID`, and then `removed ID …`; there is no answer while the node is listed.
     """
     return f"{kv_keys.Keys(spec.key_prefix).of_node(node)}swarm"
 
 
-def is_removed(standing: Entry, id_: str) -> bool:
+def is_removed(removal_status: Entry, swarm_id: str) -> bool:
     """Whether a server has found that the Swarm does not list this id any more."""
-    words = standing.value.split()
-    return words[:1] == ["removed"] and id_ in words[1:]
+    fields = removal_status.value.split()
+    return fields[:1] == ["removed"] and swarm_id in fields[1:]
 
 
-def ask(spec: NodeSpec, node: str, standing: Entry, id_: str) -> Change | None:
-    """Ask the servers whether the Swarm lists this id; None where that has been done."""
-    question = f"asked {id_}"
-    if standing.value == question:
+def query_removal(spec: NodeSpec, node: str, removal_status: Entry, swarm_id: str) -> Change | None:
+    """Ask the servers whether the Swarm still lists this id; None if that has been done."""
+    query = f"asked {swarm_id}"
+    if removal_status.value == query:
         return None
     record_key = standing_key(spec, node)
     reason = "ask the servers whether this node's Swarm still has it"
-    return UpdateRecord(record_key, question, standing.index, reason)
+    return UpdateRecord(record_key, query, removal_status.index, reason)
 
 
-def answer(
-    spec: NodeSpec, entries: Entries, node: str, registered: str, listed: Collection[str]
+def report_removal(
+    spec: NodeSpec, entries: Entries, node: str, registered_id: str, listed_ids: Collection[str]
 ) -> Change | None:
-    """Tell a node which of its ids the Swarm has removed; None for nothing new.
+    """Report to a node which of its ids the Swarm has removed; None if there is nothing new.
 
-    `registered` is the id under which it is a member, as it says in Consul's catalogue. `listed`
-    are the ids of all entries in the Swarm.
+    `registered_id` is the Swarm node id that it has registered in Consul's catalogue. `listed_ids`
+    are those of all entries in the Swarm.
     """
     record_key = standing_key(spec, node)
-    standing = entries.get(record_key, ABSENT)
-    words = standing.value.split()[1:]  # behind `asked` or `removed`
-    ids = [word for word in words if swarm_nodes.is_id(word)]
-    if registered and registered not in ids:
-        ids.append(registered)
-    removed = [id_ for id_ in ids if id_ not in listed]
+    removal_status = entries.get(record_key, ABSENT)
+    fields = removal_status.value.split()[1:]  # after `asked` or `removed`
+    ids = [word for word in fields if swarm_nodes.is_id(word)]
+    if registered_id and registered_id not in ids:
+        ids.append(registered_id)
+    removed = [swarm_id for swarm_id in ids if swarm_id not in listed_ids]
     if not removed:
         return None
 
-    shown_ids = " ".join(removed[-2:])  # the one that it is under, and the one it asks for
+    shown_ids = " ".join(removed[-2:])  # the registered id, and the queried one
     text = f"removed {shown_ids}"
-    if text == standing.value:
+    if text == removal_status.value:
         return None
-    reason = f"tell {node} that the Swarm has removed it"
-    return UpdateRecord(record_key, text, standing.index, reason)
+    reason = f"report to {node} that the Swarm has removed it"
+    return UpdateRecord(record_key, text, removal_status.index, reason)

@@ -1,10 +1,10 @@
-"""Nodes that the Swarm lists as down although their Engines are in it, or under wrong names.
+"""Makes nodes register again that the Swarm wrongly lists as down, or under a wrong name.
 
-When an Engine returns some 15 s after it went, its manager can take the end of the old session for
-one of the new session (swarmkit manager/dispatcher, `register`): the node gets no tasks any more,
-until it registers again. It does that when its connection breaks, so each manager cuts those that
-such a node has to it. Nothing else is disturbed, and the Engine connects again at once. The
-same gives a manager its name back that the leader has taken for another node (`misnamed`).
+When an Engine returns about 15 s after it went away, its manager can mistake the end of the old
+session for that of the new one (swarmkit manager/dispatcher, `register`). The node then gets no
+tasks until it registers again. It does that when its connection breaks, so each manager cuts its
+connections from such a node. Nothing else is disturbed, and the Engine reconnects at once. This
+also corrects a manager that the leader has mistaken for another node (`hostname_mismatch.py`).
 """
 
 from __future__ import annotations
@@ -12,36 +12,35 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent import paths
-from nodeagent.converge.changes import Change, CutConnections, WriteFile
-from nodeagent.converge.grace_period import noted_s
+from nodeagent.converge.changes import Change, CutConnections
 from nodeagent.steps.swarm import swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState
 
-UNHEARD_S = 60.0  # a node that has just started is listed as down for some seconds, too
+GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
 
 
 def reconnect(state: MembersState) -> Iterator[Change]:
-    """Yield what has such nodes register again, after UNHEARD_S and then as often."""
-    reasons = dict(sorted(_unheard(state)))
-    names = " ".join(reasons)
-    since_s = noted_s(state.unheard) or 0.0
-    noted_names = (state.unheard or "").partition(" ")[2]
-    if names == noted_names:
-        if not names or state.monotonic_s - since_s < UNHEARD_S:
+    """Yield the changes that make such nodes register again, once in each grace period."""
+    reasons = dict(sorted(_wrongly_listed_nodes(state)))
+    addresses = " ".join(reasons)
+    grace_period = state.stale_status
+    if addresses == grace_period.fault:
+        elapsed_s = grace_period.elapsed_s(addresses)
+        if not addresses or (elapsed_s is not None and elapsed_s < GRACE_PERIOD_S):
             return
         for address, reason in reasons.items():
             yield CutConnections(address, paths.SWARM_MANAGER_PORT, reason)
-    yield WriteFile(paths.STALE_NODE_STATUS, f"{state.monotonic_s:.0f} {names}", 0o600)
+    yield grace_period.start(addresses)
 
 
-def _unheard(state: MembersState) -> Iterator[tuple[str, str]]:
-    """Yield the addresses of nodes that are well, each with what the Swarm wrongly says of it."""
+def _wrongly_listed_nodes(state: MembersState) -> Iterator[tuple[str, str]]:
+    """Yield the address of each healthy node that the Swarm lists wrongly, and what is wrong."""
     for node, service in state.registered.items():
         entry = swarm_nodes.by_id(state.swarm, swarm_nodes.registered_id(service))
-        if entry is None or node not in state.passing or not state.is_at(node, entry):
+        if entry is None or node not in state.passing or not state.is_at_node_address(node, entry):
             continue
-        # Another entry that is not down is that of a node which has just joined anew.
-        is_down = all(each.state == swarm_nodes.DOWN for each in state.in_swarm(node))
+        # If another entry is not down, the node has just joined again.
+        is_down = all(each.state == swarm_nodes.DOWN for each in state.swarm_entries(node))
         is_ready_manager = entry.role == "manager" and entry.state == swarm_nodes.READY
         if entry.name == node and is_down:
             yield entry.address, "the Swarm calls it down"

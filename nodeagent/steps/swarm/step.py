@@ -1,10 +1,10 @@
-"""The step `swarm`: this node is in the cluster's one Swarm.
+"""The step `swarm`: makes this node a member of the cluster's one Swarm.
 
-There are two kinds: the Engine's own (`native.py`), and a classic one, which runs in containers
+There are two kinds: the Engine's own (`init_join.py`), and a classic one, which runs in containers
 (`classic/membership.py`). The first server that gets here records the cluster's kind in Consul, and
 each node records its own on its disk; neither changes by itself. This module makes the two agree,
 and leaves the rest to the module of that kind. A node that has no kind of its own yet follows the
-cluster; one that became the other kind earlier, or cannot be of this one, is blocked.
+cluster; one that became the other kind earlier, or does not support this one, is blocked.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from nodeagent.steps.swarm.mode import Kind, Mode
 
 @dataclass(frozen=True)
 class SwarmState:
-    """What this node has of its Swarm, and which kind the cluster has agreed on."""
+    """This node's membership in its Swarm, and which kind of Swarm the cluster has agreed on."""
 
     mode: Mode  # this node's kind of Swarm
     agreed: Entry | None  # the cluster's kind, as Consul has it; None before a server recorded it
-    part: NativeState | MembershipState | None  # None where the Engine cannot be of its node's kind
+    member: NativeState | MembershipState | None  # None if the Engine does not support the kind
     containers: tuple[str, ...] = ()  # left over on a node whose Swarm was classic before
 
 
@@ -41,13 +41,13 @@ def observe(spec: NodeSpec, host: Host) -> SwarmState:
     key = mode.agreed_key(spec)
     agreed = host.consul.get(key).get(key)
     if chosen.is_classic:
-        classic_part = membership.observe(spec, host)
-        return SwarmState(chosen, agreed, classic_part)
+        classic_state = membership.observe(spec, host)
+        return SwarmState(chosen, agreed, classic_state)
     containers = _left_over_containers(host, chosen)
     if chosen.kind == "classic":
         return SwarmState(chosen, agreed, None, containers)
-    native_part = init_join_state.observe(spec, host, engine)
-    return SwarmState(chosen, agreed, native_part, containers)
+    native_state = init_join_state.observe(spec, host, engine)
+    return SwarmState(chosen, agreed, native_state, containers)
 
 
 def _left_over_containers(host: Host, chosen: Mode) -> tuple[str, ...]:
@@ -69,19 +69,19 @@ def diff(spec: NodeSpec, state: SwarmState) -> Plan:
             f"this node's Engine runs, and can be in no classic Swarm: {state.mode.cannot}",
             fix="install a Docker Engine 20.10 that can, or give every node `swarm.mode: native`",
         )
-    disagreement = _agree(spec, state)
+    disagreement = _agree_on_kind(spec, state)
     if disagreement is not None:
         return disagreement
     if state.mode.recorded != kind:
         return change(WriteFile(paths.SWARM_MODE, f"{kind}\n", 0o600))
-    if isinstance(state.part, NativeState):
-        return init_join.diff(spec, state.part)
-    assert state.part is not None
-    return membership.diff(spec, state.part)
+    if isinstance(state.member, NativeState):
+        return init_join.diff(spec, state.member)
+    assert state.member is not None
+    return membership.diff(spec, state.member)
 
 
-def _agree(spec: NodeSpec, state: SwarmState) -> Plan | None:
-    """Return what is to be done until the cluster's kind and this node's are the same."""
+def _agree_on_kind(spec: NodeSpec, state: SwarmState) -> Plan | None:
+    """Return the plan that makes the cluster's kind and this node's agree; None once they do."""
     chosen = state.mode
     if state.agreed is None:
         return _record_kind(spec, chosen.kind)
@@ -90,7 +90,7 @@ def _agree(spec: NodeSpec, state: SwarmState) -> Plan | None:
         return None
     if mode.is_to_follow(spec, chosen, agreed):
         return change(WriteFile(paths.SWARM_MODE, "native\n", 0o600))
-    return _explain_difference(spec, chosen, agreed)
+    return _block_on_other_kind(spec, chosen, agreed)
 
 
 def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
@@ -104,19 +104,19 @@ def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
     return None
 
 
-def _explain_difference(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
+def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
     key = mode.agreed_key(spec)
-    forget_agreed = f"nodeagent consul kv delete {key}"
+    delete_key = f"nodeagent consul kv delete {key}"
     if agreed not in ("classic", "native"):
         problem = f"Consul's key {key} says neither classic nor native"
-        return block(problem, fix=forget_agreed)
+        return block(problem, fix=delete_key)
     problem = f"the cluster's Swarm is {agreed}, and this node's is {chosen.kind}"
     if chosen.cannot:
         problem += f": {chosen.cannot}"
     return block(
         problem,
         fix=f"give every node the same swarm.mode in {paths.SPEC}; if that is to be "
-        f"{chosen.kind}: {forget_agreed}",
+        f"{chosen.kind}: {delete_key}",
     )
 
 

@@ -1,11 +1,10 @@
-"""The nodes of a native Swarm, as its managers list them: whose entry is whose, and the quorum.
+"""Queries on a native Swarm's list of nodes: which entry is which machine's, and who votes.
 
-Who leaves a Swarm and joins again gets a new id there, and its old entry stays until somebody
-removes it. So one machine can have several entries under one name. Which of them is in use, each
-node says itself: it registers its id in Consul's catalogue.
+A machine that leaves a Swarm and joins again gets a new id there, and its old entry stays until
+somebody removes it. So one machine can have several entries under one name. Each node registers the
+id that it uses in Consul's catalogue.
 
-The steps `swarm` and `members`, `nodeagent leave` and `diagnose` judge the same list by what stands
-here.
+The steps `swarm` and `members`, `nodeagent leave` and `diagnose` all use these functions.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from nodeagent.machine.model import Service, SwarmNode
 
-# What a manager's leader says of a node (`docker node ls`, STATUS). The fourth state is
+# A node's state according to the Swarm's leader (`docker node ls`, STATUS). The fourth state is
 # `disconnected`.
 READY = "ready"
 DOWN = "down"
@@ -26,7 +25,7 @@ Registrations = Mapping[str, Service]
 
 
 def managers(nodes: Iterable[SwarmNode]) -> list[SwarmNode]:
-    """Those with a vote in the Swarm, dead ones included: a vote lasts until it is taken away."""
+    """Return the nodes with a vote in the Swarm; a dead one keeps its vote until it is demoted."""
     return [node for node in nodes if node.role == "manager"]
 
 
@@ -38,30 +37,30 @@ def by_id(nodes: Iterable[SwarmNode], node_id: str) -> SwarmNode | None:
 
 
 def entries_of(nodes: Iterable[SwarmNode], name: str) -> list[SwarmNode]:
-    """Every entry under a machine's name, old ones included."""
+    """Return every entry under a machine's name, old ones included."""
     return [node for node in nodes if node.name.lower() == name]
 
 
 def is_id(text: str) -> bool:
-    """Whether a text can be a node's id in a Swarm: a worker's root may write any other."""
+    """Whether a text is a valid Swarm node id; root on a worker may write anything."""
     return re.fullmatch(r"[0-9a-z-]{1,50}", text) is not None
 
 
 def registered_id(service: Service) -> str:
-    """The id under which a node is in the Swarm by its own word; "" while it is in none."""
+    """Return the Swarm node id that a node has registered in Consul; "" while it has none."""
     id_ = service.meta.get("swarm_node", "")
     return id_ if is_id(id_) else ""
 
 
 def ids_in_use(registered: Registrations) -> set[str]:
-    """The ids under which nodes are in the Swarm by their own word."""
+    """Return the Swarm node ids that nodes have registered in Consul."""
     return {registered_id(service) for service in registered.values()}
 
 
 def former_entries(
     nodes: Iterable[SwarmNode], name: str, in_use: Collection[str]
 ) -> list[SwarmNode]:
-    """What a machine was in the Swarm before it joined again."""
+    """Return the unused entries that a machine had in the Swarm before it joined again."""
     former = []
     for node in entries_of(nodes, name):
         is_used = node.id in in_use or node.state == READY

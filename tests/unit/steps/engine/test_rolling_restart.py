@@ -1,4 +1,4 @@
-"""Engines take over new options one at a time, each while it can be spared."""
+"""Engines are restarted for new options one at a time, without losing a quorum."""
 
 from __future__ import annotations
 
@@ -99,14 +99,14 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             TAKE,
             id="one-of-five-away",
         ),
-        pytest.param(replace(FREE, pending=None, reboot=True), TAKE, id="a-reboot"),
+        pytest.param(replace(FREE, pending=None, needs_reboot=True), TAKE, id="a-reboot"),
         pytest.param(
-            replace(MINE, pending=None, reboot=True),
+            replace(MINE, pending=None, needs_reboot=True),
             ["do reboot this machine: for its new command line"],
             id="a-reboot-when-it-is-mine",
         ),
         pytest.param(
-            replace(MINE, pending=None, reboot=True, is_going_down=True),
+            replace(MINE, pending=None, needs_reboot=True, is_going_down=True),
             ["wait the reboot"],
             id="a-reboot-that-was-asked-for",
         ),
@@ -170,7 +170,7 @@ def changed(world: World) -> list[Machine]:
     return list(world.machines.values())
 
 
-def test_an_option_changed_everywhere_restarts_one_engine_at_a_time() -> None:
+def test_an_option_changed_on_all_nodes_restarts_one_engine_at_a_time() -> None:
     world = cluster(workers=2)
     converge(world)
     before = {name: machine.systemd.restarts for name, machine in world.machines.items()}

@@ -62,7 +62,7 @@ def test_log_options_of_a_spec_that_says_nothing() -> None:
 
 
 def shown_to_the_engine(state: EngineState, spec: NodeSpec) -> EngineState:
-    """The same, once the new file was put where the Engine's program can look at it."""
+    """The same, once the new file was put where dockerd can validate it."""
     for change in engine.diff(spec, state).changes:
         if isinstance(change, WriteFile) and change.path == paths.OPTIONS_CANDIDATE:
             return replace(state, candidate=change.text)
@@ -155,7 +155,7 @@ def test_merge(daemon_json: str | None, record: str | None, spec: NodeSpec, expe
     assert file_after(state, spec) == expected
 
 
-MEND = "fix correct /etc/docker/daemon.json"
+FIX = "fix correct /etc/docker/daemon.json"
 BOTH = "fix remove one of the two, in /etc/docker/daemon.json or /etc/nodeagent/node.yaml"
 
 
@@ -163,7 +163,7 @@ TRAILING_COMMA = '{\n"debug": true,\n}'
 
 
 def json_fault(text: str) -> str:
-    """Where and how Python says that this is no JSON: in other words from 3.13 on."""
+    """Where and how Python says that this is no JSON: the wording changes in 3.13."""
     with pytest.raises(json.JSONDecodeError) as error:
         json.loads(text)
     return f"line {error.value.lineno}: {error.value.msg}"
@@ -214,23 +214,23 @@ def json_fault(text: str) -> str:
         ),
         pytest.param(
             TRAILING_COMMA, DEFAULT,
-            [f"block /etc/docker/daemon.json cannot be read: {json_fault(TRAILING_COMMA)}", MEND],
+            [f"block /etc/docker/daemon.json cannot be read: {json_fault(TRAILING_COMMA)}", FIX],
             id="trailing-comma",
         ),
         pytest.param(
             "[]", DEFAULT,
-            ["block /etc/docker/daemon.json cannot be read: it holds no JSON object", MEND],
+            ["block /etc/docker/daemon.json cannot be read: it holds no JSON object", FIX],
             id="a-list",
         ),
         pytest.param(
             "null", DEFAULT,
-            ["block /etc/docker/daemon.json cannot be read: it holds no JSON object", MEND],
+            ["block /etc/docker/daemon.json cannot be read: it holds no JSON object", FIX],
             id="null",
         ),
         pytest.param(
             '{"log-opts": ["max-size=10m"]}', DEFAULT,
             ["block /etc/docker/daemon.json cannot be read: its log-opts are not a JSON object",
-             MEND],
+             FIX],
             id="log-opts-a-list",
         ),
     ],
@@ -248,7 +248,10 @@ def started(state: EngineState) -> EngineState:
     """The same, the Engine having been seen to start with the file that is there."""
     with contextlib.suppress(ValueError):
         return replace(
-            state, ran=config_rollback.run_record(state, engine_options.parse(state.daemon_json))
+            state,
+            confirmed_run=config_rollback.run_digest(
+                state, engine_options.parse(state.daemon_json)
+            ),
         )
     return state
 
@@ -311,7 +314,7 @@ def started(state: EngineState) -> EngineState:
         pytest.param(
             replace(RIGHT, pending="run-0\n"),
             ["do remove /run/nodeagent/engine-restart-pending"],
-            id="a-mark-of-an-earlier-version",
+            id="a-marker-of-an-earlier-version",
         ),
         pytest.param(
             replace(RIGHT, unit=unit("inactive"), info=None),
@@ -339,7 +342,7 @@ def started(state: EngineState) -> EngineState:
             id="running-but-silent",
         ),
         pytest.param(
-            replace(RIGHT, info=None, trouble="could not ask the Docker Engine: no answer"),
+            replace(RIGHT, info=None, query_error="could not ask the Docker Engine: no answer"),
             ["wait docker.service: could not ask the Docker Engine: no answer; if that lasts: "
              "systemctl restart docker.service"],
             id="hung-and-nothing-is-done-to-the-owners-containers",
@@ -445,10 +448,10 @@ def test_plan(state: EngineState, plan: list[str]) -> None:
 def test_the_docker_snap_is_not_taken_for_no_engine() -> None:
     machine = alone(None)
     machine.systemd.units[paths.ENGINE_UNIT] = unit("inactive", load="not-found")
-    for snap, words in (("loaded", "is the docker snap"), ("not-found", "no Docker Engine is")):
+    for snap, message in (("loaded", "is the docker snap"), ("not-found", "no Docker Engine is")):
         machine.systemd.units["snap.docker.dockerd.service"] = unit("active", load=snap)
         plan = engine.diff(DEFAULT, engine_state.observe(DEFAULT, machine.host))
-        assert words in plan.blocked
+        assert message in plan.blocked
         assert "apt-get install docker.io" in plan.fix
 
 
@@ -546,7 +549,7 @@ MERGED = {
 
 
 def test_the_same_dns_servers_in_another_order_are_worth_no_restart() -> None:
-    """Some DHCP servers name them in turn, and resolv.conf follows at every renewal."""
+    """Some DHCP servers rotate their order, and resolv.conf follows at every renewal."""
     machine = alone(None)
     machine.files.remove(dns.STUB)
     machine.files.remove(dns.RESOLV_CONF)
@@ -562,7 +565,7 @@ def test_the_same_dns_servers_in_another_order_are_worth_no_restart() -> None:
     assert file_of(machine)["dns"] == [dns.ADDRESS, "192.0.2.2"]
 
 
-def test_a_tool_that_puts_its_own_file_back_again_and_again_has_no_engine_restarted() -> None:
+def test_a_tool_that_keeps_restoring_its_own_file_has_no_engine_restarted() -> None:
     machine = alone(OWNERS)
     until_ready(machine)
     own = machine.files.texts[paths.DAEMON_JSON]
@@ -579,7 +582,7 @@ def test_a_tool_that_puts_its_own_file_back_again_and_again_has_no_engine_restar
     assert machine.systemd.restarts == restarts, "it is only started"
     machine.files.write(paths.DAEMON_JSON, json.dumps({**OWNERS, "bip": "10.9.0.1/24"}), 0o644)
     until_ready(machine)
-    assert machine.systemd.unit(paths.ENGINE_UNIT).invocation != before, "that is news to it"
+    assert machine.systemd.unit(paths.ENGINE_UNIT).invocation != before, "that is a change for it"
 
 
 @pytest.mark.parametrize(
@@ -638,7 +641,7 @@ def test_killed_after_every_change_of_a_second_spec(third: Section, size: str) -
         if not died:
             break
         changes += 1
-    assert changes == 12, "candidate, record, mark, file, mark, lock, restart, and what is undone"
+    assert changes == 12, "candidate, record, marker, file, marker, lock, restart, and clean-up"
 
 
 def test_the_owners_log_options_are_kept_for_good_and_one_restart_is_enough() -> None:
@@ -692,15 +695,15 @@ BULKY: Section = {"engine": "{options: {bip: 10.99.0.1/16}}"}
 DIES = {"10.99.0.1": "failed to start daemon: no such network"}
 
 
-def dying(words: Mapping[str, str] = DIES) -> Machine:
+def dying(errors: Mapping[str, str] = DIES) -> Machine:
     """A machine whose Engine runs with what it has, and dies of these pieces of a file."""
     machine = alone(OWNERS)
     until_ready(machine)
-    machine.systemd.fatal_options = dict(words)
+    machine.systemd.fatal_options = dict(errors)
     return machine
 
 
-def test_options_that_the_engine_dies_of_are_taken_back_and_not_tried_again() -> None:
+def test_options_that_the_engine_dies_of_are_rolled_back_and_not_tried_again() -> None:
     machine = dying()
     before = machine.files.texts[paths.DAEMON_JSON]
     restarts = machine.systemd.restarts
@@ -711,20 +714,20 @@ def test_options_that_the_engine_dies_of_are_taken_back_and_not_tried_again() ->
     assert machine.files.texts[paths.DAEMON_JSON] == before
     assert machine.engine_is_up
     assert_runs_with_its_file(machine)
-    assert machine.systemd.restarts == restarts + 1, "the attempt failed, the way back did not"
+    assert machine.systemd.restarts == restarts + 1, "the attempt failed, the rollback did not"
     assert machine.program.asked == 2, "the new file of each of two attempts was shown to it first"
 
 
-@pytest.mark.parametrize("news", ["the-spec", "the-file", "the-version"])
-def test_they_are_tried_again_when_something_is_new(news: str) -> None:
+@pytest.mark.parametrize("changed", ["the-spec", "the-file", "the-version"])
+def test_they_are_tried_again_when_something_is_new(changed: str) -> None:
     machine, section = dying(), BULKY
     for _ in range(6):
         cycle(machine, section)
     machine.systemd.fatal_options = {}
     assert cycle(machine, section).is_blocked
-    if news == "the-spec":
+    if changed == "the-spec":
         section = {"engine": "{options: {bip: 10.99.0.1/16, debug: true}}"}
-    elif news == "the-file":
+    elif changed == "the-file":
         machine.files.write(paths.DAEMON_JSON, "{}", None)
     else:
         machine.program.installed_version = "28.5.2"
@@ -734,7 +737,7 @@ def test_they_are_tried_again_when_something_is_new(news: str) -> None:
 
 
 @pytest.mark.parametrize("death", [full("agent"), "power"])
-def test_killed_after_every_change_on_the_way_back(death: str) -> None:
+def test_killed_after_every_change_of_a_rollback(death: str) -> None:
     ready = dying()
     changes = 0
     while True:
@@ -759,14 +762,14 @@ NO_CONTAINERD = 'failed to start daemon: failed to dial "/run/containerd/contain
 
 
 @pytest.mark.parametrize(
-    "words",
+    "error",
     [
         pytest.param(NO_CONTAINERD, id="containerd-is-away"),
         full("failed to start daemon: no space left on device", id="the-disk-is-full"),
     ],
 )
 def test_options_are_not_blamed_when_the_engine_does_not_run_with_the_old_ones_either(
-    words: str,
+    error: str,
 ) -> None:
     """Also not after a reboot at any moment."""
     ready = alone(OWNERS)
@@ -774,16 +777,16 @@ def test_options_are_not_blamed_when_the_engine_does_not_run_with_the_old_ones_e
     changes, died = 0, True
     while died:
         machine = copy_of(ready)
-        machine.systemd.failing_units[paths.ENGINE_UNIT] = (words,)
+        machine.systemd.failing_units[paths.ENGINE_UNIT] = (error,)
         died = killed_after(machine, changes, BULKY)
         if died:
             machine.lose_power()
             machine.boot()
         last = until_idle(machine, BULKY)
         assert last.is_blocked, changes
-        assert f"docker.service fails to start: {words}" in last.message, changes
+        assert f"docker.service fails to start: {error}" in last.message, changes
         machine.systemd.failing_units.clear()
-        machine.systemd.start(paths.ENGINE_UNIT)  # its owner has mended it
+        machine.systemd.start(paths.ENGINE_UNIT)  # its owner has fixed it
         until_ready(machine, BULKY)
         assert file_of(machine)["bip"] == "10.99.0.1/16", changes
         assert_runs_with_its_file(machine)
@@ -812,7 +815,7 @@ def test_options_that_an_older_release_has_blamed_for_containerd_are_tried_again
     until_ready(machine, BULKY)
 
 
-def test_what_the_engine_says_against_it_is_told_before_anything_is_written() -> None:
+def test_a_validation_error_is_reported_before_anything_is_written() -> None:
     machine = alone(OWNERS)
     machine.program.refused_options = {"10.99.0.1": "invalid CIDR address"}
     before = dict(machine.files.texts)
@@ -838,24 +841,30 @@ def test_an_engine_that_takes_the_options_and_does_not_show_them() -> None:
 
 
 BEGINS = 'time="2026-01-01T00:00:00Z" level=info msg="Starting up"'
-NEWS = 'time="2026-01-01T00:00:01Z" level=info msg="[core] Channel Connectivity change to READY"'
+INFO_LINE = (
+    'time="2026-01-01T00:00:01Z" level=info msg="[core] Channel Connectivity change to READY"'
+)
 LOUD = 'time="2026-01-01T00:00:01Z" level=error msg="no space left on device"'
 WHY = "failed to start daemon: invalid CIDR address: 10.1.0.0/33"
 
 
 @pytest.mark.parametrize(
-    ("lines", "words"),
+    ("lines", "suffix"),
     [
-        pytest.param((BEGINS, NEWS, WHY, BEGINS, *[NEWS] * 60), f": {WHY}", id="begun-anew"),
-        pytest.param((BEGINS, WHY, NEWS), f": {WHY}", id="a-thread-had-the-last-word"),
         pytest.param(
-            (BEGINS, WHY, BEGINS, LOUD, NEWS, BEGINS, NEWS), f": {LOUD}", id="not-of-an-older-start"
+            (BEGINS, INFO_LINE, WHY, BEGINS, *[INFO_LINE] * 60), f": {WHY}", id="begun-anew"
         ),
-        pytest.param((BEGINS, NEWS, NEWS), "", id="nothing-but-news"),
+        pytest.param((BEGINS, WHY, INFO_LINE), f": {WHY}", id="a-thread-had-the-last-word"),
+        pytest.param(
+            (BEGINS, WHY, BEGINS, LOUD, INFO_LINE, BEGINS, INFO_LINE),
+            f": {LOUD}",
+            id="not-of-an-older-start",
+        ),
+        pytest.param((BEGINS, INFO_LINE, INFO_LINE), "", id="only-info-lines"),
     ],
 )
 def test_why_the_engine_ended_is_found_among_what_it_says(
-    lines: tuple[str, ...], words: str
+    lines: tuple[str, ...], suffix: str
 ) -> None:
     machine = alone(None)
     until_ready(machine)
@@ -865,7 +874,7 @@ def test_why_the_engine_ended_is_found_among_what_it_says(
         machine.systemd.start(paths.ENGINE_UNIT)
     state = engine_state.observe(one_server(DEFAULTS), machine.host)
     [reason, _] = plan_lines(engine.diff(one_server(DEFAULTS), state))
-    assert reason == f"block docker.service fails to start{words}"
+    assert reason == f"block docker.service fails to start{suffix}"
 
 
 def test_what_can_be_reloaded_needs_no_restart() -> None:
@@ -899,7 +908,7 @@ def test_an_engine_that_loses_its_dns_servers_in_a_reload_is_restarted(
     assert (machine.systemd.reloads, machine.systemd.restarts - restarts) == (reloads, 1 - reloads)
 
 
-def test_such_an_engine_is_left_alone_when_a_tool_has_put_its_own_file_back() -> None:
+def test_such_an_engine_is_left_alone_when_a_tool_has_restored_its_own_file() -> None:
     machine = alone(OWNERS)
     machine.program.installed_version = "29.1.3"
     until_ready(machine)
@@ -916,60 +925,62 @@ STUCK = (
     '"bridge" network: cannot create network 30fe (docker0): conflicts with network 5a03 '
     "(docker0): networks have same bridge name"
 )
-STORE = Path("/var/lib/docker/network/files/local-kv.db")
+NETWORK_DB = Path("/var/lib/docker/network/files/local-kv.db")
 
 
-def test_an_engine_that_cannot_start_over_its_own_store_gets_a_new_one() -> None:
+def test_an_engine_that_cannot_start_with_its_network_database_gets_a_new_one() -> None:
     machine = alone(None)
     until_ready(machine)
-    machine.files.texts[STORE] = "bolt"
+    machine.files.texts[NETWORK_DB] = "bolt"
     machine.systemd.stop(paths.ENGINE_UNIT)
     machine.systemd.failing_units[paths.ENGINE_UNIT] = (STUCK, "Main process exited")
     with contextlib.suppress(HostError):
         machine.systemd.start(paths.ENGINE_UNIT)
-    run_cycle(one_server(DEFAULTS), machine.host, STEPS, lambda _: None, without_store(machine))
+    run_cycle(
+        one_server(DEFAULTS), machine.host, STEPS, lambda _: None, without_network_db(machine)
+    )
     until_ready(machine)
-    assert machine.files.texts[STORE.with_name("local-kv.db.set-aside")] == "bolt"
-    assert STORE not in machine.files.texts
+    assert machine.files.texts[NETWORK_DB.with_name("local-kv.db.set-aside")] == "bolt"
+    assert NETWORK_DB not in machine.files.texts
 
 
-def test_killed_before_the_restart_it_goes_on_without_the_store() -> None:
+def test_killed_before_the_restart_it_goes_on_without_the_database() -> None:
     machine = alone(None)
     until_ready(machine)
-    machine.files.texts[STORE.with_name("local-kv.db.set-aside")] = "bolt"
-    machine.program.stored_networks = ()  # as it is read out of no store
+    machine.files.texts[NETWORK_DB.with_name("local-kv.db.set-aside")] = "bolt"
+    machine.program.stored_networks = ()  # as it is read out of a missing database
     machine.systemd.stop(paths.ENGINE_UNIT)
     machine.systemd.failing_units[paths.ENGINE_UNIT] = (STUCK,)
     with contextlib.suppress(HostError):
         machine.systemd.start(paths.ENGINE_UNIT)
     state = engine_state.observe(one_server(DEFAULTS), machine.host)
     assert plan_lines(engine.diff(one_server(DEFAULTS), state)) == [
-        "do restart docker.service: its store of networks was set aside"
+        "do restart docker.service: its network database was moved away"
     ]
 
 
-def without_store(machine: Machine) -> Apply:
-    """Let the Engine start again once its store is away."""
+def without_network_db(machine: Machine) -> Apply:
+    """Let the Engine start again once its network database is moved away."""
 
     def apply(change: Change, host: Host) -> None:
         apply_change(change, host)
-        if STORE not in machine.files.texts:
+        if NETWORK_DB not in machine.files.texts:
             machine.systemd.failing_units.clear()
 
     return apply
 
 
-def test_a_store_with_the_owners_networks_is_left_alone() -> None:
+def test_a_database_with_the_owners_networks_is_left_alone() -> None:
     state = replace(
         RIGHT,
         unit=unit("failed"),
         info=None,
         journal=(STUCK,),
-        store=STORE,
+        network_db_path=NETWORK_DB,
         networks=("bridge", "host", "none", "shop_front"),
     )
     [reason, fix] = plan_lines(engine.diff(DEFAULT, state))
-    assert reason.startswith("block the Engine's store of networks holds its bridge twice")
+    assert reason.startswith("block the Engine's network database holds its bridge twice")
     assert "shop_front" in reason
     assert fix.startswith("fix mv -n /var/lib/docker/network/files/local-kv.db /root/")
 
@@ -1022,7 +1033,7 @@ def test_what_a_flag_says_is_not_said_again(
         ),
     ],
 )  # fmt: skip
-def test_a_flag_that_contradicts_is_named_with_both_places(
+def test_a_flag_that_contradicts_is_named_with_both_files(
     words: tuple[str, ...], spec: NodeSpec, expected: str
 ) -> None:
     assert plan_lines(engine.diff(spec, flagged(*words)))[0] == expected
@@ -1205,7 +1216,7 @@ EMPTY: dict[str, object] = {}
     ("old", "new", "has_store", "reloadable"),
     [
         pytest.param(EMPTY, STORE_OPTIONS, False, True, id="its-first-store"),
-        pytest.param(STOCK, {**STOCK, **STORE_OPTIONS}, False, True, id="beside-others"),
+        pytest.param(STOCK, {**STOCK, **STORE_OPTIONS}, False, True, id="among-others"),
         pytest.param(
             EMPTY, {"labels": ["a=b"], **STORE_OPTIONS}, False, True, id="and-what-can-be-reloaded"
         ),

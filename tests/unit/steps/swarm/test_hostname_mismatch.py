@@ -7,7 +7,7 @@ import pytest
 from nodeagent.converge.changes import Change, RestartUnit
 from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.swarm.hostname_mismatch import MISNAMED_S
+from nodeagent.steps.swarm.hostname_mismatch import GRACE_PERIOD_S
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import World
 
@@ -49,7 +49,7 @@ def test_a_manager_that_was_taken_for_a_worker(manager: str, restarts: list[str]
     swarm.mistaken[manager] = "worker21"
     assert names(world).count("worker21") == 2
     assert cycle(world.machines[manager]).message.endswith("the Swarm calls this node worker21")
-    assert restarts_within(world, 3 * MISNAMED_S) == restarts
+    assert restarts_within(world, 3 * GRACE_PERIOD_S) == restarts
     assert names(world) == list(world.machines)
     converge(world)
     assert "calls" not in cycle(world.machines[manager]).message
@@ -60,7 +60,7 @@ def test_a_name_that_is_wrong_for_a_while_restarts_nothing() -> None:
     engine = world.machines["worker21"].engine
     for _ in range(3):
         engine.own_name = "localhost"
-        assert restarts_within(world, MISNAMED_S) == []
+        assert restarts_within(world, GRACE_PERIOD_S) == []
         engine.own_name = ""
         assert restarts_within(world, ROUND_S) == []
 
@@ -69,7 +69,9 @@ def test_a_restart_that_does_not_help_is_not_made_again() -> None:
     world = ready_cluster()
     worker = world.machines["worker21"]
     worker.engine.own_name = "box"
-    assert restarts_within(world, 5 * MISNAMED_S, keeps="box") == ["the Swarm calls this node box"]
+    assert restarts_within(world, 5 * GRACE_PERIOD_S, keeps="box") == [
+        "the Swarm calls this node box"
+    ]
     last = cycle(worker)
     assert (last.is_ready, last.is_pending) == (True, False)
     assert last.message.endswith("the Swarm calls this node box")

@@ -87,11 +87,11 @@ ENGINES: dict[str, tuple[SwarmInfo | None, bool]] = {
 
 
 def state_with(record_name: str, engine: str) -> NativeState:
-    found, is_bare = ENGINES[engine]
+    found, is_empty = ENGINES[engine]
     entry = RECORDS[record_name]
     entries = {} if entry is None else {KEYS.state: entry}
     tokens = TOKENS if record_name.startswith("published") else {}
-    return NativeState(ME, "10.10.0.11", found, {**entries, **tokens}, MANAGERS, is_bare)
+    return NativeState(ME, "10.10.0.11", found, {**entries, **tokens}, MANAGERS, is_empty)
 
 
 def every_case() -> Iterator[tuple[str, str, str, NativeState, Plan]]:
@@ -101,7 +101,7 @@ def every_case() -> Iterator[tuple[str, str, str, NativeState, Plan]]:
 
 
 def test_every_record_against_every_engine() -> None:
-    """The whole decision table; `said` asserts that each plan has exactly one kind."""
+    """The whole decision table; `plan_lines` asserts that each plan has exactly one kind."""
     lines = []
     for (role, name), cases in itertools.groupby(every_case(), lambda case: case[:2]):
         lines.append(f"{role}; record: {name}")
@@ -239,7 +239,7 @@ def without(state: NativeState, key: str) -> NativeState:
         ),
         pytest.param(
             SERVER, holding(YOUNG, "server13"), ["do take the managers' join lock"],
-            id="the-third-joins-beside-the-second",
+            id="the-third-joins-with-the-second",
         ),
         pytest.param(
             SERVER, second(holding(YOUNG, "server13"), ME),
@@ -344,7 +344,7 @@ def without(state: NativeState, key: str) -> NativeState:
         ),
         pytest.param(
             SERVER, replace(state_with("published, other's", "another Swarm"),
-                            is_servers_choice=True),
+                            is_swarm_of_most_servers=True),
             ["do make Swarm swarm-foreign the cluster's: most servers have left swarm-cluster"],
             id="most-servers-were-moved-to-another-by-hand",
         ),
@@ -489,7 +489,7 @@ def test_the_join_lock_is_kept_until_a_former_self_is_gone(role: str, plan: str)
     entries = {KEYS.state: record("published", OTHER, OURS, held=False), **locked_by(ME)}
     state = NativeState(ME, "10.10.0.11", engine, entries, MANAGERS)
     former = (SwarmNode("old", ME, role, "down"),)
-    assert plan_lines(init_join.diff(SERVER, replace(state, former=former))) == [plan]
+    assert plan_lines(init_join.diff(SERVER, replace(state, former_entries=former))) == [plan]
     assert plan_lines(init_join.diff(SERVER, state)) == [f"do release {KEYS.join_lock}"]
 
 

@@ -100,12 +100,12 @@ def with_keys(state: MembersState, **values: str) -> MembersState:
     return replace(state, entries={**state.entries, **more})
 
 
-def looked(for_s: float, ago_s: float = 30.0) -> str:
+def absent(for_s: float, ago_s: float = 30.0) -> str:
     return Absence(for_s, NOW - ago_s).dump()
 
 
 def swarm(*entries: SwarmNode, state: MembersState = HEALTHY) -> MembersState:
-    """The same with these entries beside or in place of those of the same id."""
+    """The same with these entries added, or in place of those of the same id."""
     ids = {entry.id for entry in entries}
     return replace(state, swarm=(*(node for node in state.swarm if node.id not in ids), *entries))
 
@@ -115,11 +115,11 @@ REMOVE = [
     "do remove worker21 from the Swarm's list (its entry id-worker21)",
     "do remove worker21 from Consul",
 ]
-DUE = with_keys(off("worker21"), gone__worker21=looked(DAY_S - 10))
-SERVER_DUE = with_keys(off("server13"), gone__server13=looked(DAY_S))
-TWO_DUE = with_keys(off("server12", state=SERVER_DUE), gone__server12=looked(DAY_S))
+DUE = with_keys(off("worker21"), gone__worker21=absent(DAY_S - 10))
+SERVER_DUE = with_keys(off("server13"), gone__server13=absent(DAY_S))
+TWO_DUE = with_keys(off("server12", state=SERVER_DUE), gone__server12=absent(DAY_S))
 NEVER, FOR = make_spec(reaper="{after: never}"), "{after: 24h, evidence: /usr/bin/gone}"
-ASKING = make_spec(reaper=FOR)
+WITH_EVIDENCE = make_spec(reaper=FOR)
 OLD = listed("worker21", id_="old", state="down")
 FOURTH = listed("server14", role="manager", is_reachable=True)
 
@@ -130,7 +130,7 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
         pytest.param(SPEC, None, ["done the servers manage the members"], id="a-worker"),
         pytest.param(
             SPEC, replace(HEALTHY, acting="server12"),
-            ["done server12 manages the members"], id="another's-turn",
+            ["done server12 manages the members"], id="another-server-acts",
         ),
         pytest.param(
             SPEC, replace(HEALTHY, acting=""), ["done nobody yet manages the members"],
@@ -148,35 +148,35 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
             id="what-was-written-is-unclear",
         ),
         pytest.param(
-            SPEC, with_keys(off("worker21"), gone__worker21=looked(2 * HOUR_S)),
-            ["done worker21 has been gone for 2 h of 24 h"], id="gone-and-just-looked",
+            SPEC, with_keys(off("worker21"), gone__worker21=absent(2 * HOUR_S)),
+            ["done worker21 has been gone for 2 h of 24 h"], id="gone-and-just-recorded",
         ),
         pytest.param(
-            SPEC, with_keys(off("worker21"), gone__worker21=looked(2 * HOUR_S, 900)),
+            SPEC, with_keys(off("worker21"), gone__worker21=absent(2 * HOUR_S, 900)),
             ["do worker21 has been gone for 2 h"], id="gone-and-time-to-write-it-down",
         ),
         pytest.param(
-            SPEC, with_keys(off("worker21"), gone__worker21=looked(100, -3 * HOUR_S)),
+            SPEC, with_keys(off("worker21"), gone__worker21=absent(100, -3 * HOUR_S)),
             ["do worker21 has been gone for 1 min"], id="the-clock-was-set-back",
         ),
         pytest.param(
-            SPEC, with_keys(off("worker21"), gone__worker21=looked(DAY_S - HOUR_S, 3 * HOUR_S)),
+            SPEC, with_keys(off("worker21"), gone__worker21=absent(DAY_S - HOUR_S, 3 * HOUR_S)),
             ["do worker21 has been gone for 23 h"], id="the-clock-was-set-forward",
         ),
         pytest.param(
-            SPEC, with_keys(HEALTHY, gone__worker21=looked(DAY_S)), ["do worker21 is back"],
+            SPEC, with_keys(HEALTHY, gone__worker21=absent(DAY_S)), ["do worker21 is back"],
             id="back",
         ),
         pytest.param(
             SPEC,
             with_keys(
-                replace(off("worker21"), passing=HEALTHY.passing), gone__worker21=looked(DAY_S)
+                replace(off("worker21"), passing=HEALTHY.passing), gone__worker21=absent(DAY_S)
             ),
             ["do worker21 is back"], id="gossip-alone-says-gone",
         ),
         pytest.param(
             SPEC,
-            with_keys(replace(off("worker21"), swarm=HEALTHY.swarm), gone__worker21=looked(DAY_S)),
+            with_keys(replace(off("worker21"), swarm=HEALTHY.swarm), gone__worker21=absent(DAY_S)),
             ["do worker21 is back"], id="the-swarm-has-it-ready",
         ),
         pytest.param(SPEC, DUE, [*REMOVE, "do forget worker21"], id="reaped"),
@@ -190,23 +190,26 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
             id="never",
         ),
         pytest.param(
-            ASKING, replace(DUE, evidence={}),
+            WITH_EVIDENCE, replace(DUE, provider_objections={}),
             ["done worker21 has been gone for 24 h of 24 h: waiting for /usr/bin/gone to confirm "
              "it"],
             id="not-asked-again-yet",
         ),
         pytest.param(
-            ASKING,
+            WITH_EVIDENCE,
             replace(
-                with_keys(DUE, gone__worker21=looked(DAY_S, 900)),
-                evidence={"worker21": "droplet 7 is active"},
+                with_keys(DUE, gone__worker21=absent(DAY_S, 900)),
+                provider_objections={"worker21": "droplet 7 is active"},
             ),
             ["do worker21 is gone, and /usr/bin/gone does not confirm it: droplet 7 is active"],
             id="the-provider-contradicts",
         ),
         pytest.param(
-            ASKING,
-            replace(with_keys(DUE, gone__worker21=looked(DAY_S, 900)), evidence={"worker21": ""}),
+            WITH_EVIDENCE,
+            replace(
+                with_keys(DUE, gone__worker21=absent(DAY_S, 900)),
+                provider_objections={"worker21": ""},
+            ),
             [*REMOVE, "do forget worker21"], id="the-provider-confirms",
         ),
         pytest.param(
@@ -313,8 +316,8 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
             ["do server12 is gone"], id="superseded-manager-that-cannot-be-spared",
         ),
         pytest.param(
-            SPEC, with_keys(off("server13", state=swarm(FOURTH)), gone__server13=looked(10)),
-            ["do demote server13, which is gone"], id="a-dead-manager-in-whose-place-another-came",
+            SPEC, with_keys(off("server13", state=swarm(FOURTH)), gone__server13=absent(10)),
+            ["do demote server13, which is gone"], id="a-dead-manager-that-was-replaced",
         ),
         pytest.param(
             SPEC, swarm(replace(FOURTH, name="", state="unknown")), QUIET,
@@ -338,19 +341,19 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
                 replace(swarm(listed("worker21", availability="drain")),
                         tasks={"id-worker21": 0}),
                 nodes__worker21__leaving="asked id-worker21"),
-            ["do tell worker21 that it is drained"], id="drained",
+            ["do report to worker21 that it is drained"], id="drained",
         ),
         pytest.param(
             SPEC, with_keys(replace(HEALTHY, swarm=()), nodes__worker21__leaving="asked -"),
-            ["do tell worker21 that it is drained"], id="a-classic-swarm-drains-nothing",
+            ["do report to worker21 that it is drained"], id="a-classic-swarm-drains-nothing",
         ),
         pytest.param(
             SPEC, with_keys(HEALTHY, nodes__worker21__leaving="asked id-worker22"),
-            ["do tell worker21 that it is drained"], id="asked-for-another-node",
+            ["do report to worker21 that it is drained"], id="asked-for-another-node",
         ),
         pytest.param(
             SPEC, with_keys(HEALTHY, nodes__worker21__leaving="drained id-worker21"), QUIET,
-            id="its-turn-now",
+            id="waits-for-the-node-to-leave",
         ),
         pytest.param(
             SPEC, with_keys(off("worker21"), nodes__worker21__leaving="left id-worker21"),
@@ -430,11 +433,13 @@ def rounds(
     """Rounds of everybody that is on; returns the changes that `members` made."""
     made: list[str] = []
 
-    def note(change: Change, host: Host) -> None:
+    def apply_and_log(change: Change, host: Host) -> None:
         (apply or apply_change)(change, host)
         made.append(str(change))
 
-    run_until_idle(world, count, lambda machine: None if machine.is_off else cycle(machine, note))
+    run_until_idle(
+        world, count, lambda machine: None if machine.is_off else cycle(machine, apply_and_log)
+    )
     return made
 
 
@@ -461,7 +466,7 @@ def summary(world: World, name: str = "server11") -> str:
     return results["members"].message
 
 
-def everywhere(world: World, name: str) -> list[str]:
+def traces_of(world: World, name: str) -> list[str]:
     """Where something of this node still is."""
     swarm = next(iter(world.swarms.values()))
     manager = next(m for m in world.machines.values() if not m.is_off and m.name in swarm.managers)
@@ -494,15 +499,15 @@ def test_an_idle_cluster_has_nothing_to_do() -> None:
     assert not any("gone" in key for key in world.kv)
 
 
-def test_a_destroyed_worker_is_gone_everywhere_after_the_grace_period() -> None:
+def test_a_destroyed_worker_leaves_no_trace_after_the_grace_period() -> None:
     world = cluster()
     world.destroy("worker21")
     wait_out(world, 590)
-    assert "swarm worker" in everywhere(world, "worker21")
+    assert "swarm worker" in traces_of(world, "worker21")
     assert summary(world).startswith("worker21 has been gone for ")
     assert summary(world).endswith(" min of 10 min")
     wait_out(world, 90)
-    assert everywhere(world, "worker21") == []
+    assert traces_of(world, "worker21") == []
     assert summary(world) == "nodes: 3, and none is gone"
     assert rounds(world, 2) == []
 
@@ -521,7 +526,7 @@ def test_a_plan_says_who_would_be_reaped_and_does_nothing() -> None:
     assert plan is not None
     assert "do remove worker21 from Consul" in plan_lines(plan)
     assert world.kv == before
-    assert "catalogue" in everywhere(world, "worker21")
+    assert "catalogue" in traces_of(world, "worker21")
 
 
 def test_a_worker_that_reboots_for_long_is_not_reaped_and_counts_from_zero_again() -> None:
@@ -542,7 +547,7 @@ def test_a_worker_that_reboots_for_long_is_not_reaped_and_counts_from_zero_again
 @pytest.mark.parametrize("jump_s", [3 * HOUR_S, -3 * HOUR_S])
 @pytest.mark.full
 def test_a_clock_three_hours_off_reaps_nobody_early(jump_s: float) -> None:
-    """Of one server, of each in turn, and of all at once."""
+    """Of one server, of one after another, and of all at once."""
     world = cluster("1h")
     later(world, DAY_S)
     rounds(world)
@@ -553,9 +558,9 @@ def test_a_clock_three_hours_off_reaps_nobody_early(jump_s: float) -> None:
         wait_out(world, 120)
     later(world, jump_s)
     wait_out(world, 120)
-    assert "catalogue" in everywhere(world, "worker21")
+    assert "catalogue" in traces_of(world, "worker21")
     wait_out(world, HOUR_S)
-    assert everywhere(world, "worker21") == []
+    assert traces_of(world, "worker21") == []
 
 
 def test_agents_that_pause_for_days_reap_nobody_when_they_go_on() -> None:
@@ -564,7 +569,7 @@ def test_agents_that_pause_for_days_reap_nobody_when_they_go_on() -> None:
     wait_out(world, 120)
     later(world, 5 * DAY_S)
     rounds(world, 3)
-    assert "catalogue" in everywhere(world, "worker21")
+    assert "catalogue" in traces_of(world, "worker21")
     assert "min of 60 min" in summary(world) or "of 1 h" in summary(world)
 
 
@@ -577,7 +582,7 @@ def test_it_is_written_down_about_a_hundred_times() -> None:
         cycle(world.machines["server11"])  # it manages the members
         now = world.kv.get(KEYS.gone("worker21"))
         writes, last = writes + (now != last), now
-    assert everywhere(world, "worker21") == []
+    assert traces_of(world, "worker21") == []
     assert 50 < writes <= 103
 
 
@@ -595,7 +600,7 @@ def test_a_destroyed_server_is_reaped_and_the_next_one_acts() -> None:
     wait_out(world, 720)
     world.machines["server11"].address = "10.10.0.99"  # nobody takes it for one that answers
     assert summary(world, "server12") == "nodes: 3, and none is gone"
-    found = everywhere(world, "server11")
+    found = traces_of(world, "server11")
     # In the record of the Swarm's making its name stays: that is history.
     assert found == []
 
@@ -605,7 +610,7 @@ def test_all_servers_can_be_replaced_within_minutes_under_new_names() -> None:
     for name, address in zip(SERVERS, ("10.10.0.14", "10.10.0.15", "10.10.0.16"), strict=True):
         world.destroy(name)
         world.machine(make_spec("server"), address)
-        world.voters.discard(name)  # as Consul's autopilot does, once another took its place
+        world.voters.discard(name)  # as Consul's autopilot does, once another has replaced it
         wait_out(world, 300)
     [swarm_] = world.swarms.values()
     assert swarm_.managers == {"server14", "server15", "server16"}
@@ -619,15 +624,15 @@ def test_the_program_that_asks_the_provider_has_the_last_word() -> None:
     systemd.failing_commands["/usr/bin/gone"] = "droplet 7 is active"
     world.destroy("worker21")
     wait_out(world, 1200)
-    assert "catalogue" in everywhere(world, "worker21")
+    assert "catalogue" in traces_of(world, "worker21")
     asked = systemd.executed.count(("/usr/bin/gone", "worker21"))
     assert 5 < asked <= 21
     systemd.failing_commands.clear()
     wait_out(world, 60)
-    assert everywhere(world, "worker21") == []
+    assert traces_of(world, "worker21") == []
 
 
-def test_who_has_left_and_is_not_gone_yet_is_looked_at_soon_again() -> None:
+def test_a_node_that_has_left_and_is_not_gone_yet_is_checked_again_soon() -> None:
     still = replace(HEALTHY, passing=HEALTHY.passing - {"worker21"})
     plan = manage_members.diff(SPEC, with_keys(still, nodes__worker21__leaving="left id-worker21"))
     assert (plan.is_done, plan.is_pending) == (True, True)
@@ -661,7 +666,7 @@ def test_somebody_acts_while_no_server_is_ready() -> None:
 
 @pytest.mark.parametrize("victim", [full("worker21"), "server13"])
 def test_the_reaper_killed_after_every_change_is_taken_over(victim: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = cluster("30s")
         world.destroy(victim)
         for _ in range(8):
@@ -674,9 +679,9 @@ def test_the_reaper_killed_after_every_change_is_taken_over(victim: str) -> None
                 except Killed:
                     machine.lose_power()
                     machine.boot()
-        assert everywhere(world, victim) == []
+        assert traces_of(world, victim) == []
 
-    assert killed_at_each_change(story) >= 5
+    assert killed_at_each_change(scenario) >= 5
 
 
 def rebuild(world: World, name: str, address: str = "", *, at_once: bool = False) -> Machine:
@@ -709,7 +714,7 @@ def test_a_server_rebuilt_under_its_name_joins_and_its_old_entry_goes(
 
 @pytest.mark.full
 def test_a_rebuilt_server_killed_after_every_change_ends_the_same() -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = cluster()
         again = rebuild(world, "server13", at_once=True)
         for _ in range(14):
@@ -723,7 +728,7 @@ def test_a_rebuilt_server_killed_after_every_change_ends_the_same() -> None:
         listed = [node.name for node in again.host.engine.swarm_nodes()]
         assert sorted(listed) == [*SERVERS, "worker21"]
 
-    assert killed_at_each_change(story, every=3) > 40
+    assert killed_at_each_change(scenario, every=3) > 40
 
 
 def test_a_worker_rebuilt_under_its_name_waits_for_one_command() -> None:
@@ -742,7 +747,7 @@ def test_a_worker_rebuilt_under_its_name_waits_for_one_command() -> None:
     assert [node.id for node in nodes if node.name == "worker21"] == [again.engine.node_id]
 
 
-def test_a_worker_that_leaves_is_drained_told_so_and_taken_out() -> None:
+def test_a_worker_that_leaves_is_drained_notified_and_removed() -> None:
     world = cluster()
     worker, key = world.machines["worker21"], KEYS.leaving("worker21")
     swarm, id_ = world.swarms[worker.engine.swarm_id], worker.engine.node_id
@@ -758,10 +763,10 @@ def test_a_worker_that_leaves_is_drained_told_so_and_taken_out() -> None:
     worker.host.consul.transact(Op("set", key, f"left {id_}"))
     worker.is_off = True  # for its agent, that is
     rounds(world)
-    assert "member" in everywhere(world, "worker21"), "it is still there"
+    assert "member" in traces_of(world, "worker21"), "it is still there"
     worker.lose_power()
     rounds(world)
-    assert everywhere(world, "worker21") == []
+    assert traces_of(world, "worker21") == []
 
 
 def test_who_gives_up_leaving_is_a_member_as_before() -> None:
@@ -786,7 +791,7 @@ def test_a_worker_that_left_and_is_back_is_not_taken_for_one_that_left() -> None
     assert key not in world.kv
     worker.lose_power()
     rounds(world, 2)
-    assert "catalogue" in everywhere(world, "worker21")
+    assert "catalogue" in traces_of(world, "worker21")
 
 
 def test_a_server_that_is_a_worker_in_the_swarm_is_promoted() -> None:
@@ -862,6 +867,6 @@ def test_a_node_that_was_reaped_and_is_back_hears_that_the_swarm_has_removed_it(
     registered = {name: service(name) for name in ALL if name != "worker22"}
     entries = tuple(entry for entry in HEALTHY.swarm if entry.name != "worker22")
     back = replace(HEALTHY, registered=registered, swarm=entries)
-    asking = with_keys(back, nodes__worker22__swarm="asked id-worker22")
-    told = "do tell worker22 that the Swarm has removed it"
-    assert plan_lines(manage_members.diff(SPEC, asking)) == [told]
+    querying = with_keys(back, nodes__worker22__swarm="asked id-worker22")
+    reported = "do report to worker22 that the Swarm has removed it"
+    assert plan_lines(manage_members.diff(SPEC, querying)) == [reported]

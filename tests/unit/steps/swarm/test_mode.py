@@ -85,8 +85,8 @@ def kinds(**fixed: str) -> set[str]:
 @pytest.mark.parametrize(
     ("fixed", "found"),
     [
-        pytest.param({"asked": "native"}, {"native"}, id="native-in-words"),
-        pytest.param({"asked": "classic"}, {"classic"}, id="classic-in-words"),
+        pytest.param({"asked": "native"}, {"native"}, id="native-by-the-spec"),
+        pytest.param({"asked": "classic"}, {"classic"}, id="classic-by-the-spec"),
         pytest.param({"asked": "auto", "recorded": "classic"}, {"classic"}, id="was-classic"),
         pytest.param({"asked": "auto", "recorded": "native"}, {"native"}, id="was-native"),
         pytest.param({"asked": "auto", "security": "off"}, {"native"}, id="without-security"),

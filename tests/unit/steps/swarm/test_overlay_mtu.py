@@ -22,7 +22,7 @@ def set_mtu(machine: Machine, value: int) -> None:
         machine.files.write(Path("/sys/class/net", interface.name, "mtu"), f"{value}\n", 0o644)
 
 
-def settled(world: World) -> list[Any]:
+def converged_mtus(world: World) -> list[Any]:
     """Return what each Engine runs with for its overlays, once all nodes have heard of all."""
     machines = [machine for machine in world.machines.values() if not machine.is_off]
     for _ in range(3):
@@ -38,7 +38,7 @@ def test_a_new_cluster_has_it_from_its_first_restart(value: int, expected: str |
     world, usual = cluster(), ready_cluster()
     for machine in world.machines.values():
         set_mtu(machine, value)
-    assert settled(world) == [expected] * 4
+    assert converged_mtus(world) == [expected] * 4
     for name, machine in world.machines.items():
         assert machine.systemd.restarts == usual.machines[name].systemd.restarts
 
@@ -46,13 +46,13 @@ def test_a_new_cluster_has_it_from_its_first_restart(value: int, expected: str |
 def test_the_smallest_counts_until_the_owner_says_that_it_is_gone() -> None:
     world = ready_cluster()
     set_mtu(world.machine(make_spec("worker"), "10.10.0.22"), 576)
-    assert settled(world) == [str(overlay_mtu.LEAST)] * 5
+    assert converged_mtus(world) == [str(overlay_mtu.MIN_MTU)] * 5
     world.destroy("worker22")
     server = world.machines["server11"]
     server.host.consul.deregister_node("worker22")
-    assert settled(world) == [str(overlay_mtu.LEAST)] * 4
+    assert converged_mtus(world) == [str(overlay_mtu.MIN_MTU)] * 4
     server.host.consul.transact(Op("delete", Keys(server.spec.key_prefix).mtu))
-    assert settled(world) == [None] * 4
+    assert converged_mtus(world) == [None] * 4
 
 
 def test_another_mtu_of_an_interface_counts_once_it_has_lasted() -> None:
@@ -60,8 +60,8 @@ def test_another_mtu_of_an_interface_counts_once_it_has_lasted() -> None:
     worker = world.machines["worker21"]
     for value, expected in ((1400, None), (1500, None), (1400, None), (1400, "1400")):
         set_mtu(worker, value)
-        assert settled(world) == [expected] * 4
-        worker.host.clock.wait(overlay_mtu.LASTS_S)
+        assert converged_mtus(world) == [expected] * 4
+        worker.host.clock.wait(overlay_mtu.GRACE_PERIOD_S)
 
 
 def test_an_owners_own_value_counts() -> None:
@@ -70,7 +70,7 @@ def test_an_owners_own_value_counts() -> None:
     world.machines["worker21"].files.write(paths.DAEMON_JSON, json.dumps(owners), 0o644)
     for machine in world.machines.values():
         set_mtu(machine, 1450)
-    assert settled(world) == ["1450", "1450", "1450", "1300"]
+    assert converged_mtus(world) == ["1450", "1450", "1450", "1300"]
 
 
 @pytest.mark.parametrize("text", [None, "", "-1", "1e3", "²", "9" * 5000])

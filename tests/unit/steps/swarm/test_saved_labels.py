@@ -1,9 +1,9 @@
-"""What a machine had in the Swarm, and what it has there after it joined again."""
+"""A machine's labels and availability are restored after it has joined the Swarm again."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -22,61 +22,59 @@ OLD = SwarmNode("old", "worker21", "worker", "down", "drain", labels={"tier": "d
 STRIPPED = replace(OLD, labels={}, availability="active")
 LABELLED = replace(NEW, labels={"a": "b"})
 RESTORED = replace(OLD, id="new", state="ready")
-GIVE = "give worker21, which has joined the Swarm again, its labels and availability back"
-NOTE = "note the labels and the availability of worker21"
+RESTORE = "give worker21, which has joined the Swarm again, its labels and availability back"
+SAVE = "save the labels and the availability of worker21"
 
 
-def kept(entry: str = "old", machine: str = "m1", **changes: Any) -> dict[str, Entry]:
-    """What Consul holds after a server has written down the node's place."""
-    place = Place(entry, machine, {"tier": "db"}, "drain")
-    changed_place = replace(place, **changes)
-    text = json.dumps(asdict(changed_place))
-    return {KEY: Entry(text, 5)}
+def saved(entry: str = "old", machine: str = "m1", **changes: Any) -> dict[str, Entry]:
+    """What Consul holds after a server has saved the node's labels."""
+    stored = {"entry": entry, "machine": machine, "labels": {"tier": "db"}, "availability": "drain"}
+    return {KEY: Entry(json.dumps({**stored, **changes}), 5)}
 
 
-LEFT = {**kept(), LEAVING: Entry("left old", 6)}
-LEAVES = {**kept("new", availability="active"), LEAVING: Entry("asked new", 6)}
+LEFT = {**saved(), LEAVING: Entry("left old", 6)}
+LEAVES = {**saved("new", availability="active"), LEAVING: Entry("asked new", 6)}
 UNREADABLE = {KEY: Entry("[]", 5)}
 
 
 @pytest.mark.parametrize(
-    ("entries", "own", "former", "sentences"),
+    ("entries", "own", "former", "messages"),
     [
         pytest.param({}, NEW, (), [], id="nothing-was-given"),
-        pytest.param({}, LABELLED, (), [NOTE], id="a-first-label"),
-        pytest.param({}, NEW, (OLD,), [GIVE, NOTE], id="left-before-anybody-had-looked"),
-        pytest.param(kept(), NEW, (), [GIVE, NOTE], id="the-old-entry-is-gone"),
-        pytest.param(kept(), NEW, (OLD,), [GIVE, NOTE], id="the-old-entry-is-there"),
-        pytest.param(kept(), NEW, (STRIPPED,), [NOTE], id="taken-away-before-it-left"),
-        pytest.param(kept("new"), NEW, (OLD,), [NOTE], id="taken-away-since"),
-        pytest.param(kept("new"), RESTORED, (), [], id="as-it-was"),
-        pytest.param(kept(machine="m0"), NEW, (OLD,), [NOTE], id="another-machine-of-its-name"),
-        pytest.param(LEFT, NEW, (OLD,), [NOTE], id="it-left-on-purpose"),
+        pytest.param({}, LABELLED, (), [SAVE], id="a-first-label"),
+        pytest.param({}, NEW, (OLD,), [RESTORE, SAVE], id="left-before-a-server-had-saved-it"),
+        pytest.param(saved(), NEW, (), [RESTORE, SAVE], id="the-old-entry-is-gone"),
+        pytest.param(saved(), NEW, (OLD,), [RESTORE, SAVE], id="the-old-entry-is-there"),
+        pytest.param(saved(), NEW, (STRIPPED,), [SAVE], id="taken-away-before-it-left"),
+        pytest.param(saved("new"), NEW, (OLD,), [SAVE], id="taken-away-since"),
+        pytest.param(saved("new"), RESTORED, (), [], id="as-it-was"),
+        pytest.param(saved(machine="m0"), NEW, (OLD,), [SAVE], id="another-machine-of-its-name"),
+        pytest.param(LEFT, NEW, (OLD,), [SAVE], id="it-left-on-purpose"),
         pytest.param(LEAVES, RESTORED, (), [], id="it-leaves-on-purpose"),
         pytest.param(UNREADABLE, NEW, (), [], id="a-record-that-is-none"),
     ],
 )
-def test_follow(
-    entries: dict[str, Entry], own: SwarmNode, former: tuple[SwarmNode, ...], sentences: list[str]
+def test_restore_and_save(
+    entries: dict[str, Entry], own: SwarmNode, former: tuple[SwarmNode, ...], messages: list[str]
 ) -> None:
-    changes = saved_labels.follow(SPEC, entries, own, "m1", former)
-    assert [str(change) for change in changes] == sentences
+    changes = saved_labels.restore_and_save(SPEC, entries, own, "m1", former)
+    assert [str(change) for change in changes] == messages
 
 
 def test_what_the_new_entry_has_already_is_newer() -> None:
     own = replace(NEW, labels={"tier": "web"}, availability="pause")
-    [note] = saved_labels.follow(SPEC, kept(), own, "m1", (OLD,))
-    written = Entry(vars(note)["value"], 6)
+    [save] = saved_labels.restore_and_save(SPEC, saved(), own, "m1", (OLD,))
+    written = Entry(vars(save)["value"], 6)
     assert Place.parse(written) == Place("new", "m1", {"tier": "web"}, "pause")
 
 
 @pytest.mark.parametrize(
-    ("standing", "registered", "value"),
+    ("removal_status", "registered", "value"),
     [
         pytest.param("", "id1", None, id="it-is-listed"),
         pytest.param("", "", None, id="it-is-in-no-swarm-yet"),
         pytest.param("", "id7", "removed id7", id="removed-by-hand"),
-        pytest.param("removed id7", "id7", None, id="told-already"),
+        pytest.param("removed id7", "id7", None, id="reported-already"),
         pytest.param("removed id7", "id1", None, id="and-has-joined-again"),
         pytest.param("removed id7", "id8", "removed id7 id8", id="and-was-removed-again"),
         pytest.param("asked id1", "id1", None, id="it-asks-and-is-listed"),
@@ -84,12 +82,12 @@ def test_what_the_new_entry_has_already_is_newer() -> None:
         pytest.param("removed id5 id6", "id7", "removed id6 id7", id="the-last-two-will-do"),
     ],
 )
-def test_answer(standing: str, registered: str, value: str | None) -> None:
+def test_report_removal(removal_status: str, registered: str, value: str | None) -> None:
     entries = {}
-    if standing:
+    if removal_status:
         key = saved_labels.standing_key(SPEC, "worker21")
-        entries[key] = Entry(standing, 4)
-    message = saved_labels.answer(SPEC, entries, "worker21", registered, {"id1"})
+        entries[key] = Entry(removal_status, 4)
+    message = saved_labels.report_removal(SPEC, entries, "worker21", registered, {"id1"})
     if value is None:
         assert message is None
         return
@@ -99,8 +97,8 @@ def test_answer(standing: str, registered: str, value: str | None) -> None:
 
 
 def test_it_is_asked_once() -> None:
-    question = saved_labels.ask(SPEC, "worker21", ABSENT, "id7")
-    assert question is not None
+    query = saved_labels.query_removal(SPEC, "worker21", ABSENT, "id7")
+    assert query is not None
     asked = Entry("asked id7", 4)
-    assert saved_labels.ask(SPEC, "worker21", asked, "id7") is None
+    assert saved_labels.query_removal(SPEC, "worker21", asked, "id7") is None
     assert not saved_labels.is_removed(asked, "id7")

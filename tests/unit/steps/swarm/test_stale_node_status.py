@@ -6,14 +6,23 @@ from dataclasses import replace
 
 import pytest
 
+from nodeagent import paths
+from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.steps.swarm import stale_node_status
 from nodeagent.steps.swarm.members_state import MembersState
-from nodeagent.steps.swarm.stale_node_status import UNHEARD_S
+from nodeagent.steps.swarm.stale_node_status import GRACE_PERIOD_S
 from tests.unit.clusters.native import cluster, converge, cycle
 from tests.unit.steps.swarm.test_manage_members import HEALTHY, listed, off, swarm
 
-DOWN = replace(swarm(listed("worker21", state="down")), monotonic_s=1000.0)
-NOTED = replace(DOWN, unheard=f"{1000 - UNHEARD_S:.0f} 10.10.0.21")
+
+def marked(state: MembersState, address: str, ago_s: float = GRACE_PERIOD_S) -> MembersState:
+    """The same, with a grace period for this address that was started so long ago."""
+    content = f"{1000 - ago_s:.0f} {address}"
+    return replace(state, stale_status=GracePeriod(paths.STALE_NODE_STATUS, content, 1000.0))
+
+
+DOWN = swarm(listed("worker21", state="down"))
+MARKED = marked(DOWN, "10.10.0.21")
 CUT = (
     "have 10.10.0.21 connect to port 2377 again: the Swarm calls it down",
     "write /run/nodeagent/unheard",
@@ -22,7 +31,7 @@ CUT = (
 
 def called(node: str, name: str) -> MembersState:
     entries = [replace(each, name=name) if each.name == node else each for each in HEALTHY.swarm]
-    return replace(HEALTHY, swarm=tuple(entries), monotonic_s=1000.0)
+    return replace(HEALTHY, swarm=tuple(entries))
 
 
 MISTAKEN = called("server12", "worker21")
@@ -33,9 +42,9 @@ MISTAKEN = called("server12", "worker21")
     [
         pytest.param(HEALTHY, (), id="all-are-ready"),
         pytest.param(DOWN, CUT[1:], id="one-is-down-since-now"),
-        pytest.param(replace(NOTED, monotonic_s=999.0), (), id="not-for-long"),
-        pytest.param(NOTED, CUT, id="for-long-enough"),
-        pytest.param(replace(NOTED, swarm=HEALTHY.swarm), CUT[1:], id="it-is-back"),
+        pytest.param(marked(DOWN, "10.10.0.21", GRACE_PERIOD_S - 1), (), id="not-for-long"),
+        pytest.param(MARKED, CUT, id="for-long-enough"),
+        pytest.param(replace(MARKED, swarm=HEALTHY.swarm), CUT[1:], id="it-is-back"),
         pytest.param(off("worker21"), (), id="it-is-off"),
         pytest.param(
             replace(DOWN, passing=DOWN.passing - {"worker21"}), (), id="its-Engine-is-stopped"
@@ -46,7 +55,7 @@ MISTAKEN = called("server12", "worker21")
             id="its-root-gives-the-address-of-another",
         ),
         pytest.param(
-            replace(MISTAKEN, unheard=f"{1000 - UNHEARD_S:.0f} 10.10.0.12"),
+            marked(MISTAKEN, "10.10.0.12"),
             ("have 10.10.0.12 connect to port 2377 again: the Swarm calls it worker21", CUT[1]),
             id="a-manager-has-the-name-of-another",
         ),
@@ -65,6 +74,6 @@ def test_a_cluster_heals_itself() -> None:
     for _ in range(3):
         for machine in world.machines.values():
             cycle(machine)
-            machine.clock.t += UNHEARD_S
+            machine.clock.t += GRACE_PERIOD_S
     assert native_swarm.unheard == set()
     converge(world)

@@ -29,19 +29,19 @@ SPECS = {
 SERVER, WORKER = SPECS["server", "auto"], SPECS["worker", "auto"]
 NO_CONSUL = "this build of Docker Engine 20.10.24+dfsg1 has no Consul in it"
 SWARM = SwarmInfo("active", "node-1", True, "swarm-1")
-PARTS: dict[str, NativeState | membership.MembershipState] = {
+MEMBER_STATES: dict[str, NativeState | membership.MembershipState] = {
     "native": NativeState("server11", "10.10.0.11", None, {}, {}),
     "classic": membership.MembershipState(
         "10.10.0.11", EngineInfo("20.10.5", {}, SwarmInfo()), Unit("", "")
     ),
 }
-# What either of the two says of what stands in PARTS: it had its turn.
-TURN = {
+# The plan of each kind's own module for MEMBER_STATES, which shows that it was called.
+OWN = {
     "native": ["wait docker.service to answer on its socket"],
     "classic": ["wait the Engine to keep its networks in Consul"],
 }
-NATIVE, CLASSIC = (["do record that the cluster's Swarm is " + kind] for kind in TURN)
-REMEMBER = [f"do write {paths.SWARM_MODE}"]
+NATIVE, CLASSIC = (["do record that the cluster's Swarm is " + kind] for kind in OWN)
+WRITE = [f"do write {paths.SWARM_MODE}"]
 BUT_CLASSIC = [
     "block the cluster's Swarm is classic, and this node's is native",
     f"fix give every node the same swarm.mode in {paths.SPEC}; if that is to be native: "
@@ -57,7 +57,7 @@ BUT_NATIVE = [
 def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -> SwarmState:
     chosen = Mode("native" if kind == "native" else "classic", recorded, cannot)
     entry = None if agreed is None else Entry(agreed, 7)
-    return SwarmState(chosen, entry, None if kind == "classic" and cannot else PARTS[kind])
+    return SwarmState(chosen, entry, None if kind == "classic" and cannot else MEMBER_STATES[kind])
 
 
 @pytest.mark.parametrize(
@@ -73,25 +73,25 @@ def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -
             id="a-worker-records-nothing-for-others",
         ),
         pytest.param(
-            WORKER, state("native", None), REMEMBER,
+            WORKER, state("native", None), WRITE,
             id="a-native-workers-servers-may-be-of-an-earlier-version",
         ),
-        pytest.param(WORKER, state("native", None, "native"), TURN["native"], id="and-is-native"),
-        pytest.param(SERVER, state("classic", "classic"), REMEMBER, id="killed-before-remembering"),
-        pytest.param(WORKER, state("classic", "classic"), REMEMBER, id="a-worker-remembers"),
+        pytest.param(WORKER, state("native", None, "native"), OWN["native"], id="and-is-native"),
+        pytest.param(SERVER, state("classic", "classic"), WRITE, id="killed-before-recording"),
+        pytest.param(WORKER, state("classic", "classic"), WRITE, id="a-worker-records-its-own"),
         pytest.param(
-            SERVER, state("classic", "classic", "classic"), TURN["classic"], id="server-classic"
+            SERVER, state("classic", "classic", "classic"), OWN["classic"], id="server-classic"
         ),
         pytest.param(
-            WORKER, state("classic", "classic", "classic"), TURN["classic"], id="worker-classic"
+            WORKER, state("classic", "classic", "classic"), OWN["classic"], id="worker-classic"
         ),
         pytest.param(
-            SERVER, state("native", "native", "native"), TURN["native"], id="server-native"
+            SERVER, state("native", "native", "native"), OWN["native"], id="server-native"
         ),
-        pytest.param(SERVER, state("classic", "native"), REMEMBER, id="auto-follows-native"),
+        pytest.param(SERVER, state("classic", "native"), WRITE, id="auto-follows-native"),
         pytest.param(
             SPECS["server", "classic"], state("classic", "native"), BUT_NATIVE,
-            id="classic-in-words-does-not-follow",
+            id="classic-by-the-spec-does-not-follow",
         ),
         pytest.param(
             SERVER, state("classic", "native", "classic"), BUT_NATIVE, id="was-classic-stays-so"
@@ -101,15 +101,15 @@ def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -
         ),
         pytest.param(
             SPECS["worker", "native"], state("native", "classic"), BUT_CLASSIC,
-            id="native-in-words-does-not-follow",
+            id="native-by-the-spec-does-not-follow",
         ),
         pytest.param(
             WORKER, state("native", "classic", cannot=NO_CONSUL),
             [f"{BUT_CLASSIC[0]}: {NO_CONSUL}", BUT_CLASSIC[1]], id="its-engine-cannot-be-classic",
         ),
         pytest.param(
-            SPECS["server", "native"], state("native", "native", "classic"), REMEMBER,
-            id="changed-in-words",
+            SPECS["server", "native"], state("native", "native", "classic"), WRITE,
+            id="changed-by-the-spec",
         ),
         pytest.param(
             SERVER, state("classic", "both"),
@@ -134,7 +134,7 @@ def test_plan(spec: NodeSpec, state: SwarmState, plan: list[str]) -> None:
     assert plan_lines(swarm.diff(spec, state)) == plan
 
 
-def test_what_it_remembers_is_what_it_became() -> None:
+def test_what_it_records_is_what_it_became() -> None:
     for kind, agreed in (("classic", "classic"), ("native", "native"), ("classic", "native")):
         [made] = swarm.diff(SERVER, state(kind, agreed)).changes
         machine = World().machine(SERVER, "10.10.0.11")
@@ -204,7 +204,7 @@ def test_a_native_node_has_no_leftovers_of_a_classic_swarm(left: tuple[str, ...]
     converge(world)
     assert {"swarm-join", "swarm-manager"} <= set(machine.system_engine.containers)
     machine.spec = make_spec(servers=1, join="[]", swarm="{mode: native}")
-    del world.kv[KEY]  # what the sentence that blocks says
+    del world.kv[KEY]  # as the fix in the message says
     for name in {"swarm-join", "swarm-manager"} - set(left):  # it was killed on its way
         machine.system_engine.remove_container(name)
     for _ in range(6):
