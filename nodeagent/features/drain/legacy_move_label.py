@@ -1,8 +1,8 @@
-"""The label `nodeagent.move`, which release 0.2.0 gave to a service whose tasks it moved.
+"""Reads the label `nodeagent.move`, which release 0.2.0 gave to a service whose tasks it moved.
 
 That release added a constraint `node.id != X`, changed `UpdateConfig`, and kept the owner's values
-and his previous spec in the label. Afterwards the label stays in the Swarm's `PreviousSpec`. It is
-only read here, never written.
+and previous spec in the label. Afterwards the label stays in the Swarm's `PreviousSpec`. It is only
+read here, never written.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def has_label(spec: JsonObject | None) -> bool:
 
 
 def read(spec: JsonObject | None) -> JsonObject:
-    """Return what the label says; an empty object without one that can be read."""
+    """Return the label's JSON; an empty object if the label is missing or damaged."""
     try:
         label = json_text.parse(section(spec or {}, "Labels").get(MOVE_LABEL, ""))
     except ValueError:
@@ -34,7 +34,7 @@ def read(spec: JsonObject | None) -> JsonObject:
 
 
 def owners_spec(spec: JsonObject) -> JsonObject:
-    """Return a spec without the label, and without the changes that it tells of."""
+    """Return a spec without the label, and without the changes that the label describes."""
     if not has_label(spec):
         return spec
     label = read(spec)

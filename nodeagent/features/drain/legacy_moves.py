@@ -1,9 +1,9 @@
-"""Services and tasks that release 0.2.0 has moved (`move_label.py`).
+"""Cleans up services and tasks that release 0.2.0 has moved (see `legacy_move_label.py`).
 
-A move that it began is ended, and `docker service rollback` still brings the version that its label
-carries. A task that it moved has the constraint `node.id != X` for life, and the Swarm does not
-replace such a task when only the service's ports change (swarmkit orchestrator/task.go,
-`IsTaskDirty`). So that is done here.
+A move that it began is ended, and `docker service rollback` still restores the version in its
+label. A task that it moved keeps the constraint `node.id != X` for as long as it runs, and the
+Swarm does not replace such a task when only the service's ports change (swarmkit
+orchestrator/task.go, `IsTaskDirty`). So that is done here.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def is_moving_off(workload: Workload, node_id: str) -> bool:
 def moved_tasks(workload: Workload) -> list[SwarmTask]:
     """Return the tasks that have a constraint `node.id != X` which their service lacks."""
     moved = []
-    for task in workload.wanted:
+    for task in workload.wanted_tasks:
         added = set(task.constraints) - set(workload.constraints)
         if any(constraint.startswith("node.id != ") for constraint in added):
             moved.append(task)
@@ -53,6 +53,7 @@ def moved_tasks(workload: Workload) -> list[SwarmTask]:
 
 
 def _remove_label(keys: Keys, workload: Workload, now: float) -> list[Change]:
+    """Return the update that restores the owner's spec; nothing while that would do harm."""
     service = workload.service
     spec = legacy_move_label.owners_spec(service.spec)
     if service.is_rolled_back and service.previous == spec and workload.previous_spec:
@@ -60,18 +61,19 @@ def _remove_label(keys: Keys, workload: Workload, now: float) -> list[Change]:
         return [service_updates.update(keys, workload, workload.previous_spec, reason)]
     if workload.is_being_deployed:  # any update would resume that deployment
         return []
-    served = {task.slot for task in workload.wanted if task.is_running}
-    for task in workload.wanted:
-        if task.slot not in served and not task.node_id:  # see `Workload.may_be_updated`
+    running_slots = {task.slot for task in workload.wanted_tasks if task.is_running}
+    for task in workload.wanted_tasks:
+        if task.slot not in running_slots and not task.node_id:  # see `Workload.may_be_updated`
             return []
         # Of two tasks that suit the spec, the Swarm may keep the one that does not run yet.
-        is_starting = task.slot in served and bool(task.node_id) and not task.is_running
-        if is_starting and _age_s(legacy_move_label.read(service.spec), now) < MOVE_S:
+        is_starting = task.slot in running_slots and bool(task.node_id) and not task.is_running
+        if is_starting and _move_age_s(legacy_move_label.read(service.spec), now) < MOVE_S:
             return []
     return [service_updates.update(keys, workload, spec, f"give {workload.name} its own spec back")]
 
 
-def _age_s(label: JsonObject, now: float) -> float:
+def _move_age_s(label: JsonObject, now: float) -> float:
+    """Return how long ago the move in a label began; the move's timeout if that is unknown."""
     try:
         return abs(now - json_text.time_of(label.get("since")))
     except (ValueError, TypeError):
@@ -79,7 +81,10 @@ def _age_s(label: JsonObject, now: float) -> float:
 
 
 def _has_outdated_ports(workload: Workload) -> bool:
-    """The API shows a task's ports only in host mode; else the last update has to tell."""
+    """Whether moved tasks have the ports of an earlier version of their service.
+
+    The API shows a task's ports only in host mode; otherwise this follows from the last update.
+    """
     service, tasks = workload.service, moved_tasks(workload)
     if not tasks:
         return False
@@ -92,13 +97,14 @@ def _has_outdated_ports(workload: Workload) -> bool:
 
 def _are_same_ports(wanted: Iterable[JsonObject], published: Iterable[JsonObject]) -> bool:
     """Compare a spec's ports with a task's; the Engine chooses those that the spec leaves open."""
-    wanted_numbers = {_numbers(port) for port in wanted}
-    published_numbers = set()
-    for protocol, target, number in map(_numbers, published):
-        is_named = (protocol, target, number) in wanted_numbers
-        published_numbers.add((protocol, target, number if is_named else 0))
-    return published_numbers == wanted_numbers
+    wanted_keys = {_port_key(port) for port in wanted}
+    published_keys = set()
+    for protocol, target, number in map(_port_key, published):
+        is_named = (protocol, target, number) in wanted_keys
+        published_keys.add((protocol, target, number if is_named else 0))
+    return published_keys == wanted_keys
 
 
-def _numbers(port: JsonObject) -> tuple[str, int, int]:
+def _port_key(port: JsonObject) -> tuple[str, int, int]:
+    """Return a port's protocol, target port and published port."""
     return port.get("Protocol", "tcp"), port.get("TargetPort", 0), port.get("PublishedPort", 0)

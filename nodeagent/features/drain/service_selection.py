@@ -1,4 +1,4 @@
-"""Which services are updated now, for all drains together, and which records are outdated."""
+"""Selects the services to update now, for all drains together, and the records to delete."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def plan(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) ->
     return (
         service_updates.follow_up(keys, workload, is_move_wanted=is_move_wanted)
         or legacy_moves.plan(keys, workload, now)
-        or _move(keys, workload, drains, now)
+        or _move_off_drained_nodes(keys, workload, drains, now)
     )
 
 
 def is_moving(workload: Workload, now: float) -> bool:
-    """Whether a recent update has tasks that may yet fail; the server looks often meanwhile."""
+    """Whether a recent update has tasks that may yet fail; the server checks often meanwhile."""
     record = workload.valid_record
     if record is None or workload.refusal or abs(now - record.since) > MOVE_S:
         return False
@@ -46,16 +46,19 @@ def delete_outdated_records(
         yield DeleteKeys(tuple(sorted(outdated)), reason)
 
 
-def _move(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) -> list[Change]:
+def _move_off_drained_nodes(
+    keys: Keys, workload: Workload, drains: Sequence[Drain], now: float
+) -> list[Change]:
+    """Return the update that moves a service off the nodes being drained, if it can move now."""
     leaving = []
     for drain in drains:
-        if drain.node.availability == "drain" and drain.node.id in workload.running:
+        if drain.node.availability == "drain" and drain.node.id in workload.running_by_node:
             return []  # the Swarm is about to start these tasks elsewhere
-        if not drain.is_stopped and any(each is workload for each in drain.to_move):
+        if not drain.is_stopped and any(each is workload for each in drain.services_to_move):
             leaving.append(drain)
     if not leaving or not workload.may_be_updated:
         return []
-    if not any(map(workload.may_run_on, leaving[0].targets)):
+    if not any(map(workload.may_run_on, leaving[0].target_nodes)):
         return []
     names = ", ".join(sorted(drain.node.name for drain in leaving))
     causes = [drain.cause for drain in leaving]
@@ -64,20 +67,20 @@ def _move(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) -
 
 
 def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> bool:
-    """Whether the recorded update is to go on.
+    """Whether the recorded update is to continue.
 
-    On a node that is drained by force, a new task that is merely slow keeps its head start.
+    On a node that is drained by force, a new task that is merely slow is not cancelled.
     """
     record = workload.record
     if record is None or move_records.PORTS in record.causes:
-        return True  # it is the owner's update, and ends as he has configured
+        return True  # it is the owner's update, and ends as they have configured
     if workload.move_error:
         return False
     if move_records.BALANCE in record.causes:
         return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_S
     for drain in drains:
-        if drain.hold is None or drain.is_stopped or not drain.has_moved(workload):
+        if drain.cordon is None or drain.is_stopped or not drain.has_moved(workload):
             continue
-        if drain.hold.stay.get(workload.name) != NO_SUITABLE_NODE:
+        if drain.cordon.unmovable.get(workload.name) != NO_SUITABLE_NODE:
             return True
     return False

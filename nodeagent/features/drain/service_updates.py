@@ -1,8 +1,8 @@
 """The updates that a server makes to a service (decision 0026).
 
-Tasks move as by `docker service update --force`: the Swarm replaces them in the owner's order, and
-nothing but the counter `ForceUpdate` changes in the spec. All other updates here follow from that
-one. Each is recorded before it is made.
+Tasks move as by `docker service update --force`: the Swarm replaces them in the configured order,
+and nothing but the counter `ForceUpdate` changes in the spec. All other updates here follow from
+that one. Each is recorded before it is made.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.swarm_changes import UpdateService
-from nodeagent.features.drain.move_records import MoveRecord, digest_of
+from nodeagent.features.drain.move_records import MoveRecord, spec_digest
 from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_services import force_update, with_force_update
@@ -27,12 +27,12 @@ def replace_tasks(
     service = workload.service
     used = [force_update(service.spec), force_update(service.previous or {})]
     used += [task.force_update for task in workload.tasks]
-    force = max(used) + 1  # so that the new tasks can be told from all earlier ones
+    force = max(used) + 1  # so that the new tasks differ from all earlier ones
     record = MoveRecord(
         causes=tuple(causes),
         since=now,
         force=force,
-        digest=digest_of(service.spec),
+        digest=spec_digest(service.spec),
         version=service.version,
         counters=(force, force_update(service.spec)),
         previous=workload.previous_spec,
@@ -53,13 +53,13 @@ def follow_up(keys: Keys, workload: Workload, *, is_move_wanted: bool) -> list[C
         return [update(keys, workload, spec, f"roll {workload.name} back, as its owner asks")]
     force = force_update(service.spec)
     if not is_move_wanted and _has_only_old_tasks_running(workload, record):
-        # Only a rollback restores the very spec of the old tasks: an Engine adds its defaults to
+        # Only a rollback restores the exact spec of the old tasks: an Engine adds its defaults to
         # one that is written again, and then replaces them all.
         counters = (force_update(service.previous or {}), force)
         undone = replace(record, version=service.version, counters=counters)
         reason = f"end the new tasks of {workload.name}; its old ones stay"
         return [_write_record(keys, workload, undone), update(keys, workload, None, reason)]
-    reason = _why_to_update_again(workload, record)
+    reason = _reason_to_repeat_update(workload, record)
     if not reason:
         return []
     repeated = replace(record, version=service.version, counters=(force, force))
@@ -79,8 +79,8 @@ def _has_only_old_tasks_running(workload: Workload, record: MoveRecord) -> bool:
     return running == {force_update(workload.service.previous or {})}
 
 
-def _why_to_update_again(workload: Workload, record: MoveRecord) -> str:
-    """Return why the service is to get the spec that it has; "" if it need not."""
+def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
+    """Return why the service has to be updated with its current spec; "" if it need not be."""
     service = workload.service
     if service.is_updating or not workload.is_all_running:
         return ""

@@ -1,10 +1,11 @@
-"""The step `drain`: one server moves tasks off the nodes that are to be without.
+"""The step `drain`: one server moves tasks off the nodes that are to be drained.
 
-A node asks for it (`records.Request`), or has its turn to be updated. `nodes.py` says what happens
-to the node, and `services.py` what happens to a service. `balance.py` spreads tasks at other times.
-All that is under way stands in the node's labels and in Consul, so another server can go on.
+A node requests that (`DrainRequest`), or has the update slot. `node_drain.py` decides what happens
+to the node, and `service_selection.py` what happens to a service. `rebalance.py` spreads tasks at
+other times. All progress is kept in the node's labels and in Consul, so another server can
+continue.
 
-Each node takes back what it asked for when it went down, once it is up again.
+A node that requested a drain at its shutdown cancels the request once it has booted again.
 """
 
 from __future__ import annotations
@@ -37,19 +38,19 @@ from nodeagent.steps.records.update_records import Turn
 from nodeagent.steps.swarm import manage_members, swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState, is_disposable, node_names
 
-IDLE = "nothing is moved from here"
+IDLE_SUMMARY = "nothing is moved from here"
 
 
 @dataclass(frozen=True)
 class DrainState:
-    """What this node has asked for; and on the one server, the Swarm."""
+    """This node's own request, and on the server that handles drains, the whole Swarm."""
 
     node: str
-    is_up_again: bool  # since it went down and asked for a drain
+    has_rebooted: bool  # it requested a drain at its shutdown, and has booted since
     own_request: Entry = ABSENT
     cluster: MembersState | None = None
     workloads: Sequence[Workload] = ()
-    has_tasks: bool = False  # they are listed only where there may be something to do
+    are_tasks_listed: bool = False  # tasks are listed only if there may be something to do
     attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
     now: float = 0.0  # in s since 1970
     boot_id: str = ""
@@ -59,25 +60,27 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     node = host.network.hostname()
     boot_of_request = host.files.read(paths.DRAINED_AT_SHUTDOWN)
     boot_id = host.files.read(paths.BOOT_ID) or ""
-    state = DrainState(node, is_up_again=boot_of_request not in (None, boot_id))
-    if state.is_up_again:
+    state = DrainState(node, has_rebooted=boot_of_request not in (None, boot_id))
+    if state.has_rebooted:
         key = Keys(spec.key_prefix).drain(node)
         state = replace(state, own_request=host.consul.get(key).get(key, ABSENT))
-    cluster = manage_members.observe_as_able(spec, host)
+    cluster = manage_members.observe_on_drain_server(spec, host)
     if cluster is None:
         return state
     keys, now = Keys(spec.key_prefix), host.clock.now()
-    listed = host.engine.swarm_services()
-    is_held = any(HOLD_LABEL in entry.labels for entry in cluster.swarm)
-    has_work = spec.balance or is_held or bool(_requests(spec, cluster))
-    has_tasks = has_work or any(_may_need_update(keys, cluster, each, now) for each in listed)
-    tasks = host.engine.swarm_service_tasks() if has_tasks else ()
+    services = host.engine.swarm_services()
+    is_cordoned = any(HOLD_LABEL in entry.labels for entry in cluster.swarm)
+    has_work = spec.balance or is_cordoned or bool(_requests_by_swarm_id(spec, cluster))
+    are_tasks_listed = has_work or any(
+        _may_need_update(keys, cluster, each, now) for each in services
+    )
+    tasks = host.engine.swarm_service_tasks() if are_tasks_listed else ()
     return replace(
         state,
         cluster=cluster,
-        workloads=workloads.collect(listed, tasks, keys, cluster.entries),
-        has_tasks=has_tasks,
-        attached_nodes=host.engine.swarm_attached_nodes() if is_held else frozenset(),
+        workloads=workloads.collect(services, tasks, keys, cluster.entries),
+        are_tasks_listed=are_tasks_listed,
+        attached_nodes=host.engine.swarm_attached_nodes() if is_cordoned else frozenset(),
         now=now,
         boot_id=boot_id,
     )
@@ -97,21 +100,25 @@ def _may_need_update(keys: Keys, cluster: MembersState, service: SwarmService, n
 
 def diff(spec: NodeSpec, state: DrainState) -> Plan:
     keys = Keys(spec.key_prefix)
-    if state.is_up_again:
-        return change(*_take_back(keys, state))
+    if state.has_rebooted:
+        return change(*_cancel_shutdown_request(keys, state))
     cluster = state.cluster
     if cluster is None:
-        return done(IDLE)
-    drains = _drains(spec, state, cluster)
+        return done(IDLE_SUMMARY)
+    drains = _collect_drains(spec, state, cluster)
     updates: list[Change] = []
     updated = []
-    for workload in state.workloads if state.has_tasks else ():
+    for workload in state.workloads if state.are_tasks_listed else ():
         if changes := service_selection.plan(keys, workload, drains, state.now):
             updates += changes
             updated.append(workload)
-    # Services come last, so that one whose update fails keeps no node from its answer.
-    changes = node_drain.plan(drains, updated) or list(_answer(spec, cluster, drains, updated))
-    changes = changes or updates or list(_update_records(keys, state, cluster, drains))
+    # Services come last, so that one whose update fails does not delay any node's status.
+    changes = (
+        node_drain.plan(drains, updated)
+        or list(_report_progress(spec, cluster, drains, updated))
+        or updates
+        or list(_update_records(keys, state, cluster, drains))
+    )
     if changes:
         return change(*changes)
     return _plan_without_changes(spec, state, cluster, drains)
@@ -120,10 +127,10 @@ def diff(spec: NodeSpec, state: DrainState) -> Plan:
 def _plan_without_changes(
     spec: NodeSpec, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
 ) -> Plan:
-    """Say what is waited for; if nothing is, tasks may be spread."""
+    """Report what the drains wait for; if there is nothing, tasks may be rebalanced."""
     keys = Keys(spec.key_prefix)
-    answers = [answer for drain in drains if (answer := node_drain.answer(drain, ()))]
-    moving = [answer.message for answer in answers if answer.state == "moving"]
+    statuses = [status for drain in drains if (status := node_drain.drain_status(drain, ()))]
+    moving = [status.message for status in statuses if status.state == "moving"]
     is_moving = any(
         service_selection.is_moving(workload, state.now) for workload in state.workloads
     )
@@ -132,75 +139,85 @@ def _plan_without_changes(
     is_updating = bool(Turn.parse(cluster.entry(keys.update_turn).value).node)
     if spec.balance and not is_updating:
         entry = cluster.entry(keys.balance)
-        return rebalance.Balance(
+        return rebalance.Rebalancer(
             keys, entry, cluster.swarm, state.workloads, state.boot_id, state.now
         ).plan()
-    sentences = [answer.message for answer in answers]
+    messages = [status.message for status in statuses]
     for workload in state.workloads:
         if workload.refusal:
-            sentences.append(f"the Swarm refuses to update {workload.name}: {workload.refusal}")
-    return done("; ".join(sentences) or IDLE)
+            messages.append(f"the Swarm refuses to update {workload.name}: {workload.refusal}")
+    return done("; ".join(messages) or IDLE_SUMMARY)
 
 
 def _update_records(
     keys: Keys, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
 ) -> Iterator[Change]:
+    """Delete outdated move records, and record whether tasks moved by release 0.2.0 remain."""
     yield from service_selection.delete_outdated_records(
         keys, cluster.entries, state.workloads, drains
     )
-    if not (state.has_tasks and state.workloads):
+    if not (state.are_tasks_listed and state.workloads):
         return
     key = keys.no_earlier_moves
     has_moved_tasks = any(map(legacy_moves.moved_tasks, state.workloads))
     if has_moved_tasks and key in cluster.entries:
-        yield DeleteKeys((key,), "note that release 0.2.0 has moved tasks")
+        yield DeleteKeys((key,), "record that release 0.2.0 has moved tasks")
     if not has_moved_tasks and key not in cluster.entries:
-        yield UpdateRecord(key, "yes", 0, "note that all tasks follow their services' ports")
+        yield UpdateRecord(key, "yes", 0, "record that all tasks follow their services' ports")
 
 
-def _take_back(keys: Keys, state: DrainState) -> Iterator[Change]:
+def _cancel_shutdown_request(keys: Keys, state: DrainState) -> Iterator[Change]:
+    """Delete the request that this node made at its shutdown, and its marker file."""
     request = Request.parse(state.own_request.value)
-    if request is not None and request.why in drain_records.GOING_DOWN:
-        yield DeleteKeys((keys.drain(state.node),), "tell the servers that this node is up again")
+    if request is not None and request.why in drain_records.SHUTDOWN_REASONS:
+        reason = "report to the servers that this node is up again"
+        yield DeleteKeys((keys.drain(state.node),), reason)
     yield RemoveFile(paths.DRAINED_AT_SHUTDOWN)
 
 
-def _requests(spec: NodeSpec, cluster: MembersState) -> dict[str, Request]:
-    """Return what nodes are to be drained for, by their ids in the Swarm."""
+def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, Request]:
+    """Return the drain requests that are in force, by the nodes' ids in the Swarm."""
     keys = Keys(spec.key_prefix)
     requests = {}
-    turn = Turn.parse(cluster.entry(keys.update_turn).value)
-    if turn.availability and turn.phase in ("drain", "update"):
-        request = Request(str(turn.number), drain_records.UPDATE)
-        if entry := _entry_for(cluster, turn.node, request):
+    slot = Turn.parse(cluster.entry(keys.update_turn).value)
+    if slot.availability and slot.phase in ("drain", "update"):
+        request = Request(str(slot.number), drain_records.UPDATE)
+        if entry := _swarm_entry_for_request(cluster, slot.node, request):
             requests[entry.id] = request
     for node in node_names(spec, cluster):
-        asked = Request.parse(cluster.entry(keys.drain(node)).value)
-        answer = Answer.parse(cluster.entry(keys.drained(node)).value)
-        if asked is None or (answer and (answer.id, answer.state) == (asked.id, "stopped")):
+        requested = Request.parse(cluster.entry(keys.drain(node)).value)
+        status = Answer.parse(cluster.entry(keys.drained(node)).value)
+        if requested is None or (status and (status.id, status.state) == (requested.id, "stopped")):
             continue
-        if entry := _entry_for(cluster, node, asked):
-            requests[entry.id] = asked
+        if entry := _swarm_entry_for_request(cluster, node, requested):
+            requests[entry.id] = requested
     return requests
 
 
-def _entry_for(cluster: MembersState, node: str, request: Request) -> SwarmNode | None:
+def _swarm_entry_for_request(
+    cluster: MembersState, node: str, request: Request
+) -> SwarmNode | None:
     """Return the entry in the Swarm that a request is about; None for one of an earlier machine."""
-    machines = [each.node_id for each in cluster.members if each.alive and each.name == node]
-    if machines and request.machine not in ("", *machines):
+    machine_ids = [each.node_id for each in cluster.members if each.alive and each.name == node]
+    if machine_ids and request.machine_id not in ("", *machine_ids):
         return None
     registration = cluster.registered.get(node)
     if registration is not None:
-        return swarm_nodes.by_id(cluster.in_swarm(node), swarm_nodes.registered_id(registration))
-    for entry in cluster.in_swarm(node):  # a Consul that ends takes its registrations along
-        hold = Hold.of(entry)
-        if hold is not None and hold.id == request.id:
+        return swarm_nodes.by_id(
+            cluster.swarm_entries(node), swarm_nodes.registered_id(registration)
+        )
+    for entry in cluster.swarm_entries(node):  # a Consul that stops loses its registrations
+        cordon = Hold.of(entry)
+        if cordon is not None and cordon.id == request.id:
             return entry
     return None
 
 
-def _drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> list[node_drain.Drain]:
-    requests = _requests(spec, cluster)
+def _collect_drains(
+    spec: NodeSpec, state: DrainState, cluster: MembersState
+) -> list[node_drain.Drain]:
+    """Return a `Drain` for each node that has a request or a cordon."""
+    requests = _requests_by_swarm_id(spec, cluster)
     drains = []
     for entry in cluster.swarm:
         request = requests.get(entry.id)
@@ -214,37 +231,36 @@ def _drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> list[no
     return drains
 
 
-def _answer(
+def _report_progress(
     spec: NodeSpec,
     cluster: MembersState,
     drains: Sequence[node_drain.Drain],
     updated: Sequence[Workload],
 ) -> Iterator[Change]:
-    """Tell each node how far its request has come, and remove those that are over."""
+    """Report the progress of each node's request, and delete the requests that have ended."""
     keys = Keys(spec.key_prefix)
     for node in node_names(spec, cluster):
         request = Request.parse(cluster.entry(keys.drain(node)).value)
-        told = cluster.entry(keys.drained(node))
+        stored = cluster.entry(keys.drained(node))
         own_drains = [drain for drain in drains if drain.node.name == node]
         if request is None:
-            is_held = any(drain.request is None for drain in own_drains)
-            if keys.drained(node) in cluster.entries and not is_held:
-                yield DeleteKeys((keys.drained(node),), f"tell {node} that its drain is over")
+            is_cordoned = any(drain.request is None for drain in own_drains)
+            if keys.drained(node) in cluster.entries and not is_cordoned:
+                yield DeleteKeys((keys.drained(node),), f"report to {node} that its drain is over")
             continue
-        is_going_down = request.why in drain_records.GOING_DOWN and not is_disposable(
-            spec, cluster, node
-        )
-        if is_going_down and cluster.is_gone(node):  # it need not ask for its tasks when it is back
+        is_shutdown = request.why in drain_records.SHUTDOWN_REASONS
+        if is_shutdown and not is_disposable(spec, cluster, node) and cluster.is_gone(node):
+            # So the node gets tasks as soon as it is back, without having to cancel its request.
             yield DeleteKeys((keys.drain(node),), f"{node} has gone down")
             continue
         for drain in own_drains:
-            answer = node_drain.answer(drain, updated) if drain.request == request else None
-            if answer is not None and answer.dump() != told.value:
-                yield _tell(keys.drained(node), told, answer, node)
+            status = node_drain.drain_status(drain, updated) if drain.request == request else None
+            if status is not None and status.dump() != stored.value:
+                yield _write_status(keys.drained(node), stored, status, node)
 
 
-def _tell(key: str, told: Entry, answer: Answer, node: str) -> Change:
-    return UpdateRecord(key, answer.dump(), told.index, f"tell {node}: {answer.message}")
+def _write_status(key: str, stored: Entry, status: Answer, node: str) -> Change:
+    return UpdateRecord(key, status.dump(), stored.index, f"report to {node}: {status.message}")
 
 
 STEP = Step("drain", requires=("services",), observe=observe, diff=diff, is_vital=False)

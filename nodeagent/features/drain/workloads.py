@@ -1,4 +1,4 @@
-"""A service together with its tasks, and what they say about moving them."""
+"""A service together with its tasks, and what follows from them for moving it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNod
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update
 from nodeagent.steps.records.kv_keys import Keys
 
-_LONGEST_ERROR = 160
+_MAX_ERROR_LENGTH = 160
 _CONSTRAINT = re.compile(r"\s*(\S+?)\s*(==|!=)\s*(.*?)\s*")
 
 
@@ -24,7 +24,7 @@ class Workload:
 
     service: SwarmService
     tasks: tuple[SwarmTask, ...]
-    entry: Entry = ABSENT  # in Consul, with the record
+    entry: Entry = ABSENT  # the KV entry that holds `record`
     record: MoveRecord | None = None  # the owner may have updated the service since
     refusal: str = ""  # why the Swarm has refused to update the service as it is now
 
@@ -34,12 +34,13 @@ class Workload:
 
     @property
     def valid_record(self) -> MoveRecord | None:
+        """The record of the last move, unless the owner has updated the service since."""
         is_valid = self.record is not None and self.record.is_valid_for(self.service)
         return self.record if is_valid else None
 
     @property
     def previous_spec(self) -> JsonObject | None:
-        """What the owner expects of `docker service rollback`."""
+        """The spec that the owner expects `docker service rollback` to restore."""
         record = self.valid_record
         return record.previous if record else legacy_move_label.previous_spec(self.service)
 
@@ -56,10 +57,11 @@ class Workload:
         return "Replicated" in section(self.service.spec, "Mode")
 
     @property
-    def may_run_twice(self) -> bool:
-        """Whether its owner has written `order: start-first`.
+    def is_start_first(self) -> bool:
+        """Whether it has `order: start-first`, so that a replica may run twice for a while.
 
-        A task that the Swarm would not start again is a job, and is not repeated.
+        A task that the Swarm would not restart is a job: it must not be repeated, and does not
+        count.
         """
         if section(self.template, "RestartPolicy").get("Condition") == "none":
             return False
@@ -67,34 +69,34 @@ class Workload:
         return self.is_replicated and update_config.get("Order") == "start-first"
 
     @property
-    def writes_to_its_node(self) -> bool:
+    def has_writable_mount(self) -> bool:
         """Whether it has a volume or a bind mount that is not read-only."""
         mounts = section(self.template, "ContainerSpec").get("Mounts") or ()
         return any(not mount.get("ReadOnly") and mount.get("Type") != "tmpfs" for mount in mounts)
 
     @property
-    def wanted(self) -> list[SwarmTask]:
+    def wanted_tasks(self) -> list[SwarmTask]:
         return [task for task in self.tasks if task.is_wanted]
 
     @property
-    def running(self) -> Counter[str]:
+    def running_by_node(self) -> Counter[str]:
         """How many of its tasks run, by the node's id."""
         return Counter(task.node_id for task in self.tasks if task.is_running)
 
     @property
     def is_all_running(self) -> bool:
-        return all(task.is_running for task in self.wanted)
+        return all(task.is_running for task in self.wanted_tasks)
 
     @property
     def has_surplus_tasks(self) -> bool:
         """Whether a replica has two tasks, as it has during a start-first update."""
-        return len({task.slot for task in self.wanted}) < len(self.wanted)
+        return len({task.slot for task in self.wanted_tasks}) < len(self.wanted_tasks)
 
     @property
     def is_being_deployed(self) -> bool:
         """Whether it has tasks of two versions, or of another one than its spec."""
-        version = _version(self.template)
-        return any(_version(task.spec) != version for task in self.wanted)
+        version = _task_version(self.template)
+        return any(_task_version(task.spec) != version for task in self.wanted_tasks)
 
     @property
     def is_converged(self) -> bool:
@@ -120,7 +122,9 @@ class Workload:
     @property
     def has_no_suitable_node(self) -> bool:
         """Whether the Swarm finds no node for one of its tasks."""
-        return any("no suitable node" in task.error for task in self.wanted if not task.node_id)
+        return any(
+            "no suitable node" in task.error for task in self.wanted_tasks if not task.node_id
+        )
 
     @property
     def move_error(self) -> str:
@@ -135,7 +139,7 @@ class Workload:
                 failed.append(task)
         if failed:
             last = max(failed, key=lambda task: task.changed_at)
-            return last.error[:_LONGEST_ERROR] or "it has ended"
+            return last.error[:_MAX_ERROR_LENGTH] or "it has ended"
         # The Swarm may keep no history of tasks.
         is_paused = self.service.is_paused and force_update(self.service.spec) == record.force
         return "it has ended" if is_paused or record.is_rolled_back_by_swarm(self.service) else ""
@@ -148,7 +152,7 @@ class Workload:
 def collect(
     services: Iterable[SwarmService], tasks: Iterable[SwarmTask], keys: Keys, entries: Entries
 ) -> list[Workload]:
-    """Return the services by their names, each with its tasks and what Consul has about it."""
+    """Return the services sorted by name, each with its tasks and its records in Consul."""
     by_service: dict[str, list[SwarmTask]] = {}
     for task in tasks:
         by_service.setdefault(task.service_id, []).append(task)
@@ -162,18 +166,19 @@ def collect(
             tasks=tuple(by_service.get(service.id, ())),
             entry=entry,
             record=MoveRecord.parse(entry.value),
-            refusal=refusal[:_LONGEST_ERROR] if version == str(service.version) else "",
+            refusal=refusal[:_MAX_ERROR_LENGTH] if version == str(service.version) else "",
         )
         workloads.append(workload)
     return workloads
 
 
-def _version(template: JsonObject) -> tuple[object, object]:
+def _task_version(template: JsonObject) -> tuple[object, object]:
+    """Return the parts of a task's spec that differ between two versions of a service."""
     return template.get("ContainerSpec"), template.get("ForceUpdate", 0)
 
 
 def _excludes(constraint: str, node: SwarmNode) -> bool:
-    """Judge a constraint on a node's id, name, role or labels (swarmkit constraint.go)."""
+    """Whether a constraint on id, name, role or labels excludes a node (swarmkit constraint.go)."""
     match = _CONSTRAINT.fullmatch(constraint)
     if match is None:
         return False

@@ -1,8 +1,8 @@
-"""What nodeagent-update.service does: look for updates of this machine, and make them in its turn.
+"""The job of nodeagent-update.service: check for updates, and install them in the node's slot.
 
-The step `updates` starts it and says whose turn it is. It runs apart from the agent, which goes on
-meanwhile, and may itself be replaced. What it has found and done stands in `paths.UPDATES`: a run
-that was killed is made up for by the next one.
+The step `updates` starts it and gives it the slot's number. It runs in its own unit, so the agent
+keeps running meanwhile, and can itself be replaced. What the job has found and done is kept in
+`paths.UPDATES`, so the next run completes one that was killed.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, replace
 
 from nodeagent import __version__, paths
 from nodeagent.converge.changes import fetch_from_servers
@@ -21,6 +20,7 @@ from nodeagent.features.updates import package_selection
 from nodeagent.features.updates.package_selection import DuePackages
 from nodeagent.features.updates.rolling_update import numbers_of_release
 from nodeagent.features.updates.step import ENGINE_PACKAGES
+from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.package_manager import Updater, Upgrade
 from nodeagent.machine.protocols import Host
@@ -28,24 +28,31 @@ from nodeagent.machine.versions import numbers
 from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import KEPT_UPDATES, Turn, Update, Work
+from nodeagent.steps.records.update_records import (
+    MAX_HISTORY_ENTRIES,
+    NEVER_RUN,
+    Turn,
+    Update,
+    Work,
+)
 
 log = logging.getLogger(__name__)
 
-CONSUL_S = 180  # how long a newer Consul may take until it has a leader
+CONSUL_TIMEOUT_S = 180  # how long a newer Consul may take until it has a leader
 
 
 @dataclass(frozen=True)
-class Due:
+class DueUpdates:
     """The updates that this machine can have, of those that the spec asks for."""
 
     packages: tuple[Upgrade, ...] = ()
     held: tuple[str, ...] = ()
-    restarts_engine: bool = False  # it still runs what an earlier update has replaced
-    consul: str = ""  # the image, if its name means a newer one by now
+    restarts_engine: bool = False  # it still runs binaries that an earlier update has replaced
+    consul: str = ""  # the image, if its tag points to a newer one by now
     nodeagent: str = ""  # the newest release, as `VERSION SHA256`, if it is newer than this one
 
-    def sentences(self) -> Iterator[str]:
+    def descriptions(self) -> Iterator[str]:
+        """Yield one line for each update, as the node reports and logs it."""
         yield from map(str, self.packages)
         if self.restarts_engine:
             yield "restart of the updated Engine"
@@ -57,55 +64,55 @@ class Due:
 
 @dataclass
 class Updating:
-    """One run of the unit."""
+    """One run of nodeagent-update.service."""
 
     spec: NodeSpec
     host: Host
     updater: Updater
-    _work: Work = field(default_factory=Work)
-    _installed: str = ""  # the release that this run has put in place of its own
+    _state: Work = NEVER_RUN
+    _installed_release: str = ""  # the release of nodeagent that this run has installed
 
     def run(self) -> None:
-        """Make use of this node's turn, if it has one, and look what is due."""
-        self._work = Work.parse(self.host.files.read(paths.UPDATES))
-        turn = int(self.host.files.read(paths.UPDATE_SLOT) or 0)
-        if turn > self._work.turn:
-            self._make_use_of(turn)
-        look = self._work.look
+        """Install the updates if this node has an unused slot; then check which ones are due."""
+        self._state = Work.parse(self.host.files.read(paths.UPDATES))
+        slot_number = int(self.host.files.read(paths.UPDATE_SLOT) or 0)
+        if slot_number > self._state.last_slot:
+            self._use_slot(slot_number)
+        check_serial = self._state.check_serial
         with contextlib.suppress(HostError):
-            look = self._turn_record().look
+            check_serial = self._read_slot().check_serial
         try:
-            due = self._look()
+            due = self._check_and_download()
         except HostError as error:
             log.warning("%s", error)
-            self._write(looked=self.host.clock.now(), look=look, trouble=str(error))
-            return
-        self._write(
-            looked=self.host.clock.now(),
-            look=look,
-            due=tuple(due.sentences()),
-            held=due.held,
-            stops_containers=bool(due.packages) or due.restarts_engine,
-            trouble="",
-            reboot_in=self._boot_to_end(),
-        )
+            checked = replace(self._state, trouble=str(error))
+        else:
+            checked = replace(
+                self._state,
+                due=tuple(due.descriptions()),
+                held=due.held,
+                stops_containers=bool(due.packages) or due.restarts_engine,
+                trouble="",
+                boot_needing_reboot=self._boot_needing_reboot(),
+            )
+        self._save(replace(checked, checked_at=self.host.clock.now(), check_serial=check_serial))
 
-    def _write(self, **changes: Any) -> None:
-        self._work = replace(self._work, **changes)
-        self.host.files.write(paths.UPDATES, self._work.dump(), 0o600)
+    def _save(self, state: Work) -> None:
+        self._state = state
+        self.host.files.write(paths.UPDATES, state.dump(), 0o600)
 
     # -- what is due
 
-    def _look(self) -> Due:
-        """Return what is due, and download it."""
+    def _check_and_download(self) -> DueUpdates:
+        """Return the updates that are due, and download them."""
         wanted = self.spec.updates.packages
         packages = DuePackages()
         restarts_engine = False
         if "security" in wanted or "engine" in wanted:
-            packages = package_selection.look(self.spec.updates, self.updater)
+            packages = package_selection.select_upgrades(self.spec.updates, self.updater)
             self.updater.fetch(packages.upgrades)
             restarts_engine = self._is_engine_outdated()
-        return Due(
+        return DueUpdates(
             packages=packages.upgrades,
             held=packages.held,
             restarts_engine=restarts_engine,
@@ -116,127 +123,129 @@ class Updating:
     def _is_engine_outdated(self) -> bool:
         """Whether the Engine was started before one of its packages was installed.
 
-        Debian's package leaves the restart to its owner. The Engine's version does not show a
+        Debian's package leaves the restart to the owner. The Engine's version does not show a
         patch of the distribution's, or a newer containerd or runc.
         """
         engine = self.host.systemd.unit(paths.ENGINE_UNIT)
         return self.updater.was_installed_since(ENGINE_PACKAGES, engine.began_s)
 
     def _newer_consul(self) -> str:
-        """Return Consul's image if its registry has a newer one; the owner's archive stays."""
+        """Return Consul's image if its registry has a newer one; "" if not, or for an archive."""
         consul = self.spec.consul
         if consul.runtime == "binary" or consul.archive:
             return ""
         if consul.runtime == "unit":
-            program_of = self.host.files.read(paths.CONSUL_BINARY_OF) or ""
-            own_id = program_of.partition(" ")[2]
+            binary_source = self.host.files.read(paths.CONSUL_BINARY_OF) or ""
+            own_id = binary_source.partition(" ")[2]
             return consul.image if self.host.images.id(consul.image) != own_id else ""
         engine = self.host.system_engine
         engine.pull_image(consul.image, lambda: None)
         return consul.image if engine.is_outdated(consul_config.CONTAINER) else ""
 
     def _newer_nodeagent(self) -> str:
-        """Return the newest release that the servers have for all nodes, if this one is older.
+        """Return the newest release that the servers offer to all nodes, if this one is older.
 
-        An acting server of release 0.1.0 also takes what a worker has registered. So only what a
-        server has written down itself is installed.
+        An acting server of release 0.1.0 also takes what a worker has registered. So a release is
+        installed only if a server has published it itself.
         """
         keys = Keys(self.spec.key_prefix)
-        release = self._turn_record().release
+        release = self._read_slot().release
         releases_of_servers = self.host.consul.get(keys.releases)
         if release not in {entry.value for entry in releases_of_servers.values()}:
             return ""
         is_newer = numbers_of_release(release) > numbers(__version__)
-        return release if is_newer and release != self._installed else ""
+        return release if is_newer and release != self._installed_release else ""
 
-    def _turn_record(self) -> Turn:
+    def _read_slot(self) -> Turn:
         key = Keys(self.spec.key_prefix).update_turn
         return Turn.parse(self.host.consul.get(key).get(key, ABSENT).value)
 
-    def _boot_to_end(self) -> str:
-        """Return the id of this boot if the machine needs another one.
+    def _boot_needing_reboot(self) -> str:
+        """Return the id of this boot if the machine needs a reboot; else "".
 
-        Some packages ask for it. Debian's kernels do not, unless unattended-upgrades is installed.
+        Some packages request one. Debian's kernels do not, unless unattended-upgrades is installed.
         """
-        is_asked_for = self.host.files.exists(paths.REBOOT_REQUIRED)
-        if not is_asked_for and not self.updater.has_new_kernel():
+        is_requested = self.host.files.exists(paths.REBOOT_REQUIRED)
+        if not is_requested and not self.updater.has_new_kernel():
             return ""
         return (self.host.files.read(paths.BOOT_ID) or "").strip()
 
-    # -- making it
+    # -- installing
 
-    def _make_use_of(self, turn: int) -> None:
-        """Make all updates that are due, and note how that went."""
-        history = self._work.history
-        interrupted = history[-1] if history and history[-1].turn == turn else None
-        update = interrupted or Update(turn, self.host.clock.now(), ())
+    def _use_slot(self, slot_number: int) -> None:
+        """Install all updates that are due, and record the result."""
+        history = self._state.history
+        interrupted = history[-1] if history and history[-1].slot_number == slot_number else None
+        update = interrupted or Update(slot_number, self.host.clock.now(), (), ended=0.0, error="")
         error = ""
         try:
-            due = self._look()
+            due = self._check_and_download()
             if not update.made:
-                update = replace(update, made=tuple(due.sentences()))
-            self._note(update)
-            self._make(due)
-            error = self._left_of(due)
+                update = replace(update, made=tuple(due.descriptions()))
+            self._save_in_history(update)
+            self._install_all(due)
+            error = self._verify_installed(due)
         except HostError as failure:
             error = str(failure)
             log.warning("%s", error)
-        self._note(replace(update, ended=self.host.clock.now(), error=error))
-        self._write(turn=turn, due=(), reboot_in=self._boot_to_end())
+        self._save_in_history(replace(update, ended=self.host.clock.now(), error=error))
+        boot_id = self._boot_needing_reboot()
+        self._save(replace(self._state, last_slot=slot_number, due=(), boot_needing_reboot=boot_id))
 
-    def _note(self, update: Update) -> None:
-        """Keep this among the last updates, in place of what was noted of it before."""
-        earlier = [entry for entry in self._work.history if entry.turn != update.turn]
-        self._write(history=(*earlier, update)[-KEPT_UPDATES:])
+    def _save_in_history(self, update: Update) -> None:
+        """Add an update to the history, in place of an earlier entry for the same slot."""
+        earlier = [
+            entry for entry in self._state.history if entry.slot_number != update.slot_number
+        ]
+        self._save(replace(self._state, history=(*earlier, update)[-MAX_HISTORY_ENTRIES:]))
 
-    def _make(self, due: Due) -> None:
-        """Make these updates; nodeagent comes last, as its new release starts a new agent."""
-        for sentence in due.sentences():
-            log.info("update %s", sentence)
+    def _install_all(self, due: DueUpdates) -> None:
+        """Install these updates; nodeagent comes last, as its new release starts a new agent."""
+        for description in due.descriptions():
+            log.info("update %s", description)
         self.updater.install(due.packages)
         if (due.packages or due.restarts_engine) and self._is_engine_outdated():
             self.host.systemd.restart(paths.ENGINE_UNIT)
         if due.consul:
-            self._renew_consul(due.consul)
+            self._update_consul(due.consul)
         if due.nodeagent:
-            self._install(due.nodeagent.partition(" ")[2])
-            self._installed = due.nodeagent
+            self._install_nodeagent(due.nodeagent.partition(" ")[2])
+            self._installed_release = due.nodeagent
 
-    def _renew_consul(self, image: str) -> None:
+    def _update_consul(self, image: str) -> None:
         """Have the agent start Consul from the new image, and wait until it has a leader again.
 
         Raises HostError when that takes too long.
         """
         host = self.host
-        old_run = host.systemd.unit(paths.CONSUL_UNIT).invocation
+        old_invocation = host.systemd.unit(paths.CONSUL_UNIT).invocation
         if self.spec.consul.runtime == "unit":
             PullArchive(image).apply(host)
             host.files.remove(paths.CONSUL_BINARY_OF)
         else:
-            old_run = "none of the unit's"
+            old_invocation = "none of the unit's"
             host.system_engine.remove_container(consul_config.CONTAINER)
-        clock = host.clock
-        deadline = clock.monotonic() + CONSUL_S
-        while clock.monotonic() < deadline:
+        for _ in polling.attempts(host.clock, interval_s=1, timeout_s=CONSUL_TIMEOUT_S):
             with contextlib.suppress(HostError):
-                is_new = host.systemd.unit(paths.CONSUL_UNIT).invocation != old_run
+                is_new = host.systemd.unit(paths.CONSUL_UNIT).invocation != old_invocation
                 if is_new and host.consul.leader():
                     return
-            clock.wait(1)
-        raise HostError("reach", "the newer Consul", f"it has had no leader for {CONSUL_S} s")
+        raise HostError(
+            "reach", "the newer Consul", f"it has had no leader for {CONSUL_TIMEOUT_S} s"
+        )
 
-    def _install(self, sha256: str) -> None:
-        """Get a release from the first server that gives it, and install it."""
+    def _install_nodeagent(self, sha256: str) -> None:
+        """Download a release from the first server that has it, and install it."""
         file = paths.STATE / "nodeagent.pyz"
         fetch_from_servers(self.host, server_names(self.spec.join), sha256, file, lambda: None)
         self.updater.install_nodeagent(file)
         self.host.files.remove(file)
 
-    def _left_of(self, due: Due) -> str:
-        """Return what is due after its update as before it, so that it is not tried for ever."""
+    def _verify_installed(self, due: DueUpdates) -> str:
+        """Return an error text if packages are still due, so that they are not tried for ever."""
         if not due.packages:
             return ""
-        still_due = package_selection.look(self.spec.updates, self.updater)
+        still_due = package_selection.select_upgrades(self.spec.updates, self.updater)
         left = {upgrade.name for upgrade in still_due.upgrades}
         names = [package.name for package in due.packages if package.name in left]
         return f"apt-get has left {', '.join(names)} as it was" if names else ""

@@ -1,6 +1,6 @@
 """The hours in which nodes may be updated (`updates.window` in the spec), always in UTC.
 
-So the time zones of machines do not matter. Their clocks do: see `records.Report.is_open`.
+So the time zones of machines do not matter. Their clocks do: see `UpdateReport.is_window_open`.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ def is_open(window: str, now: float) -> bool:
     if window == "never":
         return False
     days, _, hours = window.rpartition(" ")
-    begin, end = map(_minutes, hours.split("-"))
+    begin, end = map(_minute_of_day, hours.split("-"))
     moment = time.gmtime(now)
     minute = moment.tm_hour * 60 + moment.tm_min
     length = (end - begin) % _DAY_MINUTES or _DAY_MINUTES
     since_begin = (minute - begin) % _DAY_MINUTES
     has_begun_yesterday = minute < begin
     day = (moment.tm_wday - has_begun_yesterday) % 7
-    return since_begin < length and day in _named(days)
+    return since_begin < length and day in _parse_days(days)
 
 
-def _minutes(text: str) -> int:
+def _minute_of_day(text: str) -> int:
     """Return how many minutes after midnight `02:30` is."""
     hours, _, minutes = text.partition(":")
     return int(hours) * 60 + int(minutes)
 
 
-def _named(days: str) -> set[int]:
+def _parse_days(days: str) -> set[int]:
     """Return the days in a text such as `Mon-Wed,Sun`, Monday being 0; all days for ""."""
     if not days:
         return set(range(7))

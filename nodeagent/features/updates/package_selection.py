@@ -1,7 +1,7 @@
-"""Which newer packages a machine gets, of all that its package sources have.
+"""Selects the packages that a machine upgrades, of all that its package sources offer.
 
-An Engine stays within its major version, until the spec names another: Docker 29 no longer spoke
-the API of many programs that people ran beside it. So do containerd and runc, which come with it.
+The Engine stays within its major version until the spec names another: Docker 29 dropped the API
+versions that many programs used. So do containerd and runc, which come with it.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from nodeagent.spec.spec import Updates
 
 @dataclass(frozen=True)
 class DuePackages:
-    """What the machine gets, and what it could have."""
+    """The upgrades that the machine gets, and those that are held back."""
 
     upgrades: tuple[Upgrade, ...] = ()
-    held: tuple[str, ...] = ()  # a sentence for each package of the Engine's that it goes without
+    held: tuple[str, ...] = ()  # a message for each of the Engine's packages that is held back
 
 
-def look(updates: Updates, updater: Updater) -> DuePackages:
-    """Ask the package sources; raises HostError where they do not answer."""
+def select_upgrades(updates: Updates, updater: Updater) -> DuePackages:
+    """Query the package sources; raises HostError if they do not answer."""
     upgrades = []
     held = []
     for newest in updater.upgrades():
-        is_engines = newest.name in ENGINE_PACKAGES
+        is_engine_package = newest.name in ENGINE_PACKAGES
         is_wanted = newest.is_security and "security" in updates.packages
-        if not is_wanted and not (is_engines and "engine" in updates.packages):
+        if not is_wanted and not (is_engine_package and "engine" in updates.packages):
             continue
-        if not is_engines or _may_be_taken(updates, newest):
+        if not is_engine_package or _is_major_version_allowed(updates, newest):
             upgrades.append(newest)
             continue
         version = without_epoch(newest.new)
         held.append(f"{newest.name} {version} is another major version (for it: updates.engine)")
         for version in updater.newer_versions(newest.name):  # the newest first
             upgrade = replace(newest, new=version)
-            if _may_be_taken(updates, upgrade):
+            if _is_major_version_allowed(updates, upgrade):
                 upgrades.append(upgrade)
                 break
     if "engine" in updates.packages:
@@ -48,7 +48,8 @@ def look(updates: Updates, updater: Updater) -> DuePackages:
     return DuePackages(tuple(upgrades), tuple(held))
 
 
-def _may_be_taken(updates: Updates, upgrade: Upgrade) -> bool:
+def _is_major_version_allowed(updates: Updates, upgrade: Upgrade) -> bool:
+    """Whether an upgrade keeps the major version, or stays within the one that the spec names."""
     if updates.engine is None:
         return major(upgrade.new) == major(upgrade.old)
     is_engine_itself = upgrade.name.startswith("docker")

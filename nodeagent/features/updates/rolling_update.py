@@ -1,15 +1,16 @@
-"""The acting server gives the nodes their turns: one node at a time, managers last.
+"""The acting server gives the update slot to one node at a time, managers last.
 
-Which server that is, the step `members` says. All that it does follows from what stands in Consul
-and in the Swarm, so another server can go on at any point. A turn goes through these phases:
+The step `members` says which server acts. All that it does follows from what is in Consul and in
+the Swarm, so another server can continue at any point. A slot goes through these phases:
 
 - `drain`: the step `drain` moves the node's tasks to others, unless the updates stop no container;
-- `update`: the node updates itself and says when that is over;
-- `return`: it gets its tasks back, and the Swarm's services have all that they had before;
-- `failed`, instead: nobody else gets a turn until somebody asks for updates again. That the node is
-  ready and has nothing due proves nothing: to apt, a package that could not be configured is new.
+- `update`: the node updates itself and reports when it has finished;
+- `return`: its availability is restored, and the Swarm's services get all tasks that they had;
+- `failed`, instead: no other node gets the slot until somebody requests updates again. It proves
+  nothing that the node is ready and has nothing due: apt counts a package that could not be
+  configured as up to date.
 
-Nobody gets a turn while any node is away, so one node at most is missing for this.
+No node gets the slot while any node is away, so at most one node is missing for an update.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.rolling_restart import missing_servers
 from nodeagent.steps.records.drain_records import UPDATE, Hold, owners_availability
 from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Report, Turn
+from nodeagent.steps.records.update_records import Turn, UpdateReport
 from nodeagent.steps.swarm import manage_members, mode, swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState, node_names
 
-SETTLE_S = 90  # until all nodes have noticed that the window is open: workers are to be first
-LATE_S = 1200  # a node that is not back by then: a slow disk, updates and two reboots fit in
+WINDOW_DELAY_S = 90  # until all nodes have noticed the open window, so that workers go first
+OVERDUE_S = 1200  # for a node to come back: enough for a slow disk, updates and two reboots
 
 
 @dataclass(frozen=True)
@@ -43,23 +44,24 @@ class TurnsState:
     cluster: MembersState
     now: float  # in s since 1970
     turn: Turn
-    turn_index: int  # of its entry, for compare-and-set
-    reports: Mapping[str, Report] = field(default_factory=dict)  # by node
+    slot_index: int  # of its entry, for compare-and-set
+    reports: Mapping[str, UpdateReport] = field(default_factory=dict)  # by node
     restart_lock: Entry = ABSENT
-    tasks: int = 0  # left on the node whose turn it is
-    lacking: int = 0  # tasks that the Swarm's services lack
+    tasks: int = 0  # left on the node that has the slot
+    missing_tasks: int = 0  # of all the Swarm's services
 
     @property
-    def own_entry(self) -> SwarmNode | None:
-        """The entry in the Swarm of the node whose turn it is; None in a classic one."""
-        return self.entry_of(self.turn.node)
+    def slot_node_entry(self) -> SwarmNode | None:
+        """The Swarm's entry of the node that has the slot; None in a classic Swarm."""
+        return self.swarm_entry(self.turn.node)
 
-    def entry_of(self, node: str) -> SwarmNode | None:
+    def swarm_entry(self, node: str) -> SwarmNode | None:
+        """Return the Swarm's entry with the id that a node has registered; None for none."""
         service = self.cluster.registered.get(node)
         if service is None:
             return None
         own_id = swarm_nodes.registered_id(service)
-        return swarm_nodes.by_id(self.cluster.in_swarm(node), own_id)
+        return swarm_nodes.by_id(self.cluster.swarm_entries(node), own_id)
 
 
 def observe(spec: NodeSpec, host: Host) -> TurnsState | None:
@@ -73,59 +75,59 @@ def observe(spec: NodeSpec, host: Host) -> TurnsState | None:
 
 
 def look(spec: NodeSpec, host: Host, cluster: MembersState) -> TurnsState:
-    """Read who is due and whose turn it is; `cluster` is what `observe_servers` returned."""
+    """Read the slot and the nodes' reports; `cluster` is what `observe_servers` returned."""
     is_classic = mode.decide(spec, host, host.engine.info()).is_classic
     cluster = manage_members.observe_nodes(spec, host, cluster, is_classic=is_classic)
     keys = Keys(spec.key_prefix)
-    turn_entry = cluster.entry(keys.update_turn)
+    slot_entry = cluster.entry(keys.update_turn)
     reports = {}
     for node in node_names(spec, cluster):
-        report = Report.parse(cluster.entry(keys.updates(node)).value)
+        report = UpdateReport.parse(cluster.entry(keys.updates(node)).value)
         if report is not None:
             reports[node] = report
     state = TurnsState(
         cluster=cluster,
         now=host.clock.now(),
-        turn=Turn.parse(turn_entry.value),
-        turn_index=turn_entry.index,
+        turn=Turn.parse(slot_entry.value),
+        slot_index=slot_entry.index,
         reports=reports,
         restart_lock=cluster.entry(keys.restart_lock),
     )
     if is_classic or not (state.turn.node or _due_nodes(spec, state)):
         return state
-    entry = state.own_entry
+    entry = state.slot_node_entry
     return replace(
         state,
         tasks=host.engine.swarm_tasks(entry.id) if entry else 0,
-        lacking=host.engine.swarm_lacking(),
+        missing_tasks=host.engine.swarm_lacking(),
     )
 
 
 def plan(spec: NodeSpec, state: TurnsState) -> list[Change]:
-    """Return what brings the present turn on, or begins the next one."""
+    """Return the changes that advance the current slot, or begin the next one."""
     newest_release = _newest_release(spec, state.cluster, state.turn.release)
     if newest_release != state.turn.release:
-        turn = replace(state.turn, release=newest_release)
-        return [_write(spec, state, turn, "tell the nodes of the newest nodeagent on a server")]
-    newly_asking = _newly_asking(state)
-    if newly_asking:
-        return [_take(spec, state, newly_asking)]
+        slot = replace(state.turn, release=newest_release)
+        return [_write_slot(spec, state, slot, "publish the servers' newest release of nodeagent")]
+    new_requesters = _nodes_with_new_request(state)
+    if new_requesters:
+        return [_accept_requests(spec, state, new_requesters)]
     if state.turn.node:
-        return list(_go_on(spec, state))
-    return list(_begin(spec, state))
+        return list(_advance_slot(spec, state))
+    return list(_begin_next_slot(spec, state))
 
 
-def _write(spec: NodeSpec, state: TurnsState, turn: Turn, reason: str) -> Change:
+def _write_slot(spec: NodeSpec, state: TurnsState, slot: Turn, reason: str) -> Change:
     key = Keys(spec.key_prefix).update_turn
-    return UpdateRecord(key, turn.dump(), state.turn_index, reason)
+    return UpdateRecord(key, slot.dump(), state.slot_index, reason)
 
 
 def _newest_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
-    """Return the newest nodeagent that any server has for all nodes, as `VERSION SHA256`.
+    """Return the newest nodeagent that any server offers to all nodes, as `VERSION SHA256`.
 
-    Only servers can write where this is read: whoever chooses it has all machines run his program.
-    Nothing says which of two builds of one version is newer. So the one that was `chosen` stays
-    while a server has it, and all nodes get the same.
+    Only servers can write the keys that are read here: whoever chooses the release has all machines
+    run their program. Nothing says which of two builds of one version is newer. So the one that was
+    `chosen` stays while a server has it, and all nodes get the same.
     """
     keys = Keys(spec.key_prefix)
     releases = [cluster.entry(keys.release(node)).value for node in cluster.voters]
@@ -139,11 +141,11 @@ def numbers_of_release(release: str) -> tuple[int, ...]:
     return numbers(release.partition(" ")[0])
 
 
-# -- what `nodeagent update --now` asks for
+# -- requests from `nodeagent update --now`
 
 
-def _newly_asking(state: TurnsState) -> list[str]:
-    """Return the nodes whose last request has not been taken yet."""
+def _nodes_with_new_request(state: TurnsState) -> list[str]:
+    """Return the nodes whose last request has not been accepted yet."""
     return [
         node
         for node, report in state.reports.items()
@@ -151,101 +153,107 @@ def _newly_asking(state: TurnsState) -> list[str]:
     ]
 
 
-def _take(spec: NodeSpec, state: TurnsState, new: Collection[str]) -> Change:
-    """Note who wants updates now. A server wants them everywhere, so all nodes look for them."""
-    turn = state.turn
-    is_for_all = any(node in state.cluster.voters for node in new)
-    turn = replace(
-        turn,
+def _accept_requests(spec: NodeSpec, state: TurnsState, requesters: Collection[str]) -> Change:
+    """Record who has requested updates. After a server's request, all nodes check for them."""
+    slot = state.turn
+    is_for_all = any(node in state.cluster.voters for node in requesters)
+    slot = replace(
+        slot,
         requests={node: each.request for node, each in state.reports.items() if each.request},
-        asking=tuple(sorted({*turn.asking, *new})),
-        look=turn.look + is_for_all,
+        requesting_nodes=tuple(sorted({*slot.requesting_nodes, *requesters})),
+        check_serial=slot.check_serial + is_for_all,
     )
-    return _write(spec, state, turn, f"take the request for updates of {', '.join(new)}")
+    reason = f"accept the request for updates from {', '.join(requesters)}"
+    return _write_slot(spec, state, slot, reason)
 
 
-def _is_asked_for(state: TurnsState, node: str) -> bool:
-    """Whether somebody wants the updates of this node now: on it, or on a server."""
-    return any(asking in (node, *state.cluster.voters) for asking in state.turn.asking)
+def _is_update_requested(state: TurnsState, node: str) -> bool:
+    """Whether somebody has requested this node's updates: on the node, or on a server."""
+    return any(
+        requester in (node, *state.cluster.voters) for requester in state.turn.requesting_nodes
+    )
 
 
-# -- the next turn
+# -- the next slot
 
 
-def _begin(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
-    """Give the next node its turn, unless somebody is away or has yet to look."""
-    if _has_to_look(state):
+def _begin_next_slot(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+    """Give the slot to the next node, unless a node is away or has yet to check for updates."""
+    if _is_check_outstanding(state):
         return
     due_nodes = _due_nodes(spec, state)
     if not due_nodes:
-        if state.turn.asking:
-            turn = replace(state.turn, asking=())
-            yield _write(spec, state, turn, "note that all updates that were asked for are made")
+        if state.turn.requesting_nodes:
+            slot = replace(state.turn, requesting_nodes=())
+            yield _write_slot(spec, state, slot, "record that all requested updates are installed")
         return
-    if obstacle(spec, state):
+    if awaited_before_next_slot(spec, state):
         return
     node = due_nodes[0]
     report = state.reports[node]
-    entry = state.entry_of(node)
-    turn = replace(
+    entry = state.swarm_entry(node)
+    slot = replace(
         state.turn,
-        # Nodes take a higher number for a new turn, also where Consul has lost the last one.
+        # Nodes recognise a new slot by a higher number, also if Consul has lost the last one.
         number=max(state.turn.number + 1, int(state.now)),
         node=node,
         phase="drain",
         since=state.now,
         availability=owners_availability(entry) if entry and report.stops_containers else "",
-        lacking=state.lacking,
+        missing_tasks=state.missing_tasks,
         trouble="",
     )
-    yield _write(spec, state, turn, f"give {node} its turn to be updated")
+    yield _write_slot(spec, state, slot, f"give {node} the update slot")
 
 
-def _has_to_look(state: TurnsState) -> bool:
-    """Whether a node that is ready has yet to look for the updates that somebody wants now."""
-    looks = [report.look for node, report in state.reports.items() if node in state.cluster.passing]
-    return min(looks, default=state.turn.look) < state.turn.look
+def _is_check_outstanding(state: TurnsState) -> bool:
+    """Whether a ready node has yet to check for updates since a server has requested that."""
+    serials = [
+        report.check_serial
+        for node, report in state.reports.items()
+        if node in state.cluster.passing
+    ]
+    return min(serials, default=state.turn.check_serial) < state.turn.check_serial
 
 
 def _due_nodes(spec: NodeSpec, state: TurnsState) -> list[str]:
-    """Return the nodes that can have their turn now: workers, then managers, the leader last."""
+    """Return the nodes that can be updated now: workers, then managers, the leader last."""
     return [
         node
         for node in sorted(state.reports, key=lambda node: order(state, node))
-        if state.reports[node].due and _may_go(spec, state, node)
+        if state.reports[node].due and _may_update_now(spec, state, node)
     ]
 
 
 def order(state: TurnsState, node: str) -> tuple[bool, bool, str]:
-    """Return what nodes are sorted by for their turns."""
-    entry = state.entry_of(node)
+    """Return the key by which nodes are sorted for their updates."""
+    entry = state.swarm_entry(node)
     is_leader = entry is not None and entry.is_leader
     return node in state.cluster.voters, is_leader, node
 
 
-def _may_go(spec: NodeSpec, state: TurnsState, node: str) -> bool:
-    """Whether the node can have a turn: it is in the window, or somebody has asked for it.
+def _may_update_now(spec: NodeSpec, state: TurnsState, node: str) -> bool:
+    """Whether the node may be updated: the window is open, or somebody has requested it.
 
-    One or two servers can spare none, so they are updated only when somebody asks.
+    With one or two servers, any update loses the quorum, so they are updated only on request.
     """
-    if _is_asked_for(state, node):
+    if _is_update_requested(state, node):
         return True
     voters = state.cluster.voters
     if node in voters and len(voters) < 3:
         return False
     hours = spec.updates.window or "never"
-    is_open = maintenance_window.is_open(hours, state.now) and maintenance_window.is_open(
-        hours, state.now - SETTLE_S
-    )
-    return is_open and state.reports[node].is_open
+    is_open = maintenance_window.is_open(hours, state.now)
+    was_open = maintenance_window.is_open(hours, state.now - WINDOW_DELAY_S)
+    return is_open and was_open and state.reports[node].is_window_open
 
 
-def obstacle(spec: NodeSpec, state: TurnsState) -> str:
-    """Return what keeps all nodes from having a turn now; "" for nothing."""
+def awaited_before_next_slot(spec: NodeSpec, state: TurnsState) -> str:
+    """Return what has to happen before any node gets the slot; "" for nothing."""
     cluster = state.cluster
     away = []
     for node in node_names(spec, cluster):
-        entry = state.entry_of(node)
+        entry = state.swarm_entry(node)
         is_in_swarm = entry is None or not swarm_nodes.is_missing(entry.state)
         if node not in cluster.alive or not is_in_swarm:
             away.append(node)
@@ -262,99 +270,110 @@ def obstacle(spec: NodeSpec, state: TurnsState) -> str:
     return ""
 
 
-# -- the present turn
+# -- the current slot
 
 
-def _go_on(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
-    """Bring the present turn on; nothing where the node, or its tasks, take their time."""
-    turn = state.turn
-    report = state.reports.get(turn.node)
+def _advance_slot(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+    """Advance the current slot; yield nothing while it waits for the node or its tasks."""
+    slot = state.turn
+    report = state.reports.get(slot.node)
     if report is None:  # the node has left, or its spec asks for no updates any more
-        yield from _give_back(state)
-        yield _end(spec, state)
-    elif turn.phase == "drain":
-        yield from _drain(spec, state)
-    elif turn.phase == "update":
-        yield from _follow(spec, state, report)
-    elif turn.phase == "return":
-        yield from _return(spec, state)
+        yield from _undo_legacy_drain(state)
+        yield _end_slot(spec, state)
+    elif slot.phase == "drain":
+        yield from _advance_drain_phase(spec, state)
+    elif slot.phase == "update":
+        yield from _advance_update_phase(spec, state, report)
+    elif slot.phase == "return":
+        yield from _advance_return_phase(spec, state)
     else:
-        yield from _give_back(state)
-        if _is_asked_for(state, turn.node):
-            yield _end(spec, state)
+        yield from _undo_legacy_drain(state)
+        if _is_update_requested(state, slot.node):
+            yield _end_slot(spec, state)
 
 
-def _drain(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
-    turn = state.turn
-    entry = state.own_entry
-    if turn.availability and entry is not None:
-        hold = Hold.of(entry)
-        is_of_turn = hold is not None and hold.id == str(turn.number)
-        if hold is not None and is_of_turn and hold.trouble and hold.has == hold.had != "drain":
-            yield _fail(spec, state, hold.trouble)
+def _advance_drain_phase(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+    """Begin the phase `update` once the node is drained; fail if it cannot be drained."""
+    slot = state.turn
+    entry = state.slot_node_entry
+    if slot.availability and entry is not None:
+        cordon = Hold.of(entry)
+        is_for_this_slot = cordon is not None and cordon.id == str(slot.number)
+        if (
+            cordon is not None
+            and is_for_this_slot
+            and cordon.problem
+            and cordon.has == cordon.had != "drain"
+        ):
+            yield _fail_slot(spec, state, cordon.problem)
             return
         if entry.availability != "drain" or state.tasks:
             return
     if state.restart_lock.session:
         return
-    yield _write(spec, state, replace(turn, phase="update"), f"have {turn.node} update itself")
+    yield _write_slot(spec, state, replace(slot, phase="update"), f"have {slot.node} update itself")
 
 
-def _follow(spec: NodeSpec, state: TurnsState, report: Report) -> Iterator[Change]:
-    """See whether the node has ended its update, and say so when it is late."""
-    turn = state.turn
-    if report.ended >= turn.number:
+def _advance_update_phase(
+    spec: NodeSpec, state: TurnsState, report: UpdateReport
+) -> Iterator[Change]:
+    """Begin the phase `return` once the node has finished its update; report if it is overdue."""
+    slot = state.turn
+    if report.finished_slot >= slot.number:
         if report.error:
-            yield _fail(spec, state, report.error)
+            yield _fail_slot(spec, state, report.error)
             return
-        turn = replace(turn, phase="return", trouble="")
-        yield _write(spec, state, turn, f"note that the update of {turn.node} has ended")
+        slot = replace(slot, phase="return", trouble="")
+        yield _write_slot(spec, state, slot, f"record that the update of {slot.node} has ended")
         return
-    yield from _complain_if_late(spec, state, f"{turn.node} has not come back from its update")
+    yield from _report_if_overdue(spec, state, f"{slot.node} has not come back from its update")
 
 
-def _fail(spec: NodeSpec, state: TurnsState, error: str) -> Change:
+def _fail_slot(spec: NodeSpec, state: TurnsState, error: str) -> Change:
     node = state.turn.node
-    # Only a new request goes on.
-    turn = replace(state.turn, phase="failed", trouble=f"{node}: {error}", asking=())
-    return _write(spec, state, turn, f"note that the update of {node} has failed")
+    # Only a new request resumes the updates.
+    slot = replace(state.turn, phase="failed", trouble=f"{node}: {error}", requesting_nodes=())
+    return _write_slot(spec, state, slot, f"record that the update of {node} has failed")
 
 
-def _return(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
-    """Give the node its tasks back, and wait for the Swarm's services."""
-    changes = list(_give_back(state))
+def _advance_return_phase(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+    """Restore the node's availability, and end the slot once the services have their tasks."""
+    changes = list(_undo_legacy_drain(state))
     if changes:
         yield from changes
         return
-    if _is_back(state) and state.lacking <= state.turn.lacking:
-        yield _end(spec, state)
+    if _is_back(state) and state.missing_tasks <= state.turn.missing_tasks:
+        yield _end_slot(spec, state)
         return
-    words = f"{state.turn.node} is updated, and the Swarm's services lack {state.lacking} tasks"
-    yield from _complain_if_late(spec, state, words)
+    problem = (
+        f"{state.turn.node} is updated, and the Swarm's services lack {state.missing_tasks} tasks"
+    )
+    yield from _report_if_overdue(spec, state, problem)
 
 
 def _is_back(state: TurnsState) -> bool:
-    """Whether the node is ready, by its own account and by that of the Swarm."""
-    entry = state.own_entry
-    hold = Hold.of(entry) if entry else None
-    if hold is not None and hold.why == UPDATE:
+    """Whether the node is ready, by its own check and according to the Swarm."""
+    entry = state.slot_node_entry
+    cordon = Hold.of(entry) if entry else None
+    if cordon is not None and cordon.why == UPDATE:
         return False
     is_ready_in_swarm = entry is None or entry.state == swarm_nodes.READY
     return is_ready_in_swarm and state.turn.node in state.cluster.passing
 
 
-def _complain_if_late(spec: NodeSpec, state: TurnsState, trouble: str) -> Iterator[Change]:
-    turn = state.turn
-    if turn.trouble or state.now - turn.since < LATE_S:
+def _report_if_overdue(spec: NodeSpec, state: TurnsState, problem: str) -> Iterator[Change]:
+    """Publish the problem in the slot's record, once, when the slot has lasted for too long."""
+    slot = state.turn
+    if slot.trouble or state.now - slot.since < OVERDUE_S:
         return
-    began = time.strftime("%H:%M UTC", time.gmtime(turn.since))
-    turn = replace(turn, trouble=f"{trouble} (since {began})")
-    yield _write(spec, state, turn, f"tell all nodes that {turn.node} is late")
+    began = time.strftime("%H:%M UTC", time.gmtime(slot.since))
+    slot = replace(slot, trouble=f"{problem} (since {began})")
+    yield _write_slot(spec, state, slot, f"report to all nodes that {slot.node} is overdue")
 
 
-def _give_back(state: TurnsState) -> Iterator[Change]:
-    """Give the node its availability back, where a server of release 0.1.0 has drained it."""
-    entry = state.own_entry
+def _undo_legacy_drain(state: TurnsState) -> Iterator[Change]:
+    """Restore the node's availability, if a server of release 0.1.0 has drained it."""
+    entry = state.slot_node_entry
     availability = state.turn.availability
     if entry is None or not availability or availability == "drain":
         return
@@ -363,6 +382,6 @@ def _give_back(state: TurnsState) -> Iterator[Change]:
         yield ChangeSwarmNode(entry.id, reason, availability=availability)
 
 
-def _end(spec: NodeSpec, state: TurnsState) -> Change:
-    turn = replace(state.turn, node="", phase="", availability="", trouble="")
-    return _write(spec, state, turn, f"end the turn of {state.turn.node}")
+def _end_slot(spec: NodeSpec, state: TurnsState) -> Change:
+    slot = replace(state.turn, node="", phase="", availability="", trouble="")
+    return _write_slot(spec, state, slot, f"end the update slot of {state.turn.node}")

@@ -1,13 +1,14 @@
-"""The step `updates`: this node is updated in its turn, if the spec asks for updates.
+"""The step `updates`: updates this node when it has the update slot, if the spec wants updates.
 
-What apt and the like have to do runs in nodeagent-update.service, outside of the agent's sandbox;
-`features/updates/job.py` is what it runs. This step starts it, every few hours to look for updates,
-and in the node's turn to make them. Then it reboots the machine if an update needs that, and tells
-the servers how it went. `turns.py` is the acting server's part: whose turn it is.
+The package manager runs in nodeagent-update.service (`job.py`), outside the agent's sandbox. This
+step starts that unit every few hours to check for updates, and in the node's slot to install them.
+Then it reboots the machine if an update needs that, and reports the result to the servers.
+`rolling_update.py` is the acting server's part, which assigns the slot.
 
-An Engine must not be restarted outside of its node's turn. So two files keep other programs from
-it, as their manuals have it: unattended-upgrades, and needrestart. The latter is also kept from
-nodeagent-update.service, which it would restart in the middle of an update of libc or Python.
+An Engine must not be restarted outside its node's slot. So two configuration files keep
+unattended-upgrades and needrestart from doing that, as their manuals describe. needrestart is also
+kept from nodeagent-update.service, which it would restart in the middle of an update of libc or
+Python.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
 from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Report, Turn, Work
+from nodeagent.steps.records.update_records import NEVER_RUN, Turn, UpdateReport, Work
 
-LOOK_S = 6 * 3600  # between two looks for updates
-RETRY_S = 600  # after one that has failed
+CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
+RETRY_S = 600  # after a check that has failed
 
 #: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.
 ENGINE_PACKAGES = (
@@ -40,13 +41,13 @@ ENGINE_PACKAGES = (
     "docker-cli",
     "containerd",
     "containerd.io",
-    "containerd-stable",  # of newer Ubuntu, as the next but one
+    "containerd-stable",  # of newer Ubuntu, like runc-stable
     "runc",
     "runc-stable",
 )
 _REASON = f"Put here by nodeagent, for `updates` in {paths.SPEC}; `nodeagent reset` removes it."
 _PATTERNS = "".join(f'    "^{package.replace(".", "[.]")}$";\n' for package in ENGINE_PACKAGES)
-#: The files, each with its text, by the file or directory that shows that somebody reads it.
+#: Each configuration file with its text, by the path that shows that its program is installed.
 GUARDS: Mapping[Path, tuple[Path, str]] = {
     Path("/usr/bin/unattended-upgrade"): (
         paths.UNATTENDED_UPGRADES,
@@ -65,14 +66,14 @@ GUARDS: Mapping[Path, tuple[Path, str]] = {
 
 @dataclass(frozen=True)
 class UpdatesState:
-    """What this node knows of its updates; the rest is read only where the spec asks for them."""
+    """What this node knows of its updates; from `now` on, only if the spec wants updates."""
 
     node: str
-    guards: Mapping[Path, str | None]  # the text of each file in GUARDS that somebody reads
-    is_known: bool  # there are files of earlier updates
+    exclusion_files: Mapping[Path, str | None]  # the text of each such file, if it applies here
+    has_job_state: bool  # paths.UPDATES exists
     now: float = 0.0  # in s since 1970
-    work: Work = Work()
-    told_turn: str = ""  # the number of the turn that the unit was started for
+    job: Work = NEVER_RUN
+    started_slot: str = ""  # the number of the slot that the unit was started for
     request: str = ""  # what `nodeagent update --now` has left for the servers
     unit: Unit = Unit("loaded", "inactive")  # nodeagent-update.service
     unit_age_s: float = 0.0  # since its last start
@@ -82,33 +83,33 @@ class UpdatesState:
     engine: Unit = Unit("loaded", "active")
     engine_journal: tuple[str, ...] = ()
     is_restart_pending: bool = False  # the Engine has yet to be restarted for its options
-    turn: Turn = Turn()
-    release: str = ""  # the nodeagent that this server has for all nodes, as `VERSION SHA256`
-    entries: Mapping[str, Entry] = field(default_factory=dict)  # what stands in Consul of this node
-    turns: TurnsState | None = None  # on the acting server
+    slot: Turn = Turn()
+    release: str = ""  # the nodeagent that this server offers to all nodes, as `VERSION SHA256`
+    entries: Mapping[str, Entry] = field(default_factory=dict)  # this node's keys in Consul
+    rollout: TurnsState | None = None  # on the acting server
 
 
 def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     files = host.files
     node = host.network.hostname()
-    guards = {}
-    for reader, (path, _) in GUARDS.items():
-        if files.exists(reader) or files.exists(path):
-            guards[path] = files.read(path)
-    is_known = files.exists(paths.UPDATES)
+    exclusion_files = {}
+    for program, (path, _) in GUARDS.items():
+        if files.exists(program) or files.exists(path):
+            exclusion_files[path] = files.read(path)
+    has_job_state = files.exists(paths.UPDATES)
     if spec.updates.window is None:
-        return UpdatesState(node, guards, is_known)
+        return UpdatesState(node, exclusion_files, has_job_state)
     keys = Keys(spec.key_prefix)
     unit, journal = service_prerequisites.look(paths.UPDATE_UNIT, host)
     engine, engine_journal = service_prerequisites.look(paths.ENGINE_UNIT, host)
-    turn_entry = host.consul.get(keys.update_turn).get(keys.update_turn, ABSENT)
+    slot_entry = host.consul.get(keys.update_turn).get(keys.update_turn, ABSENT)
     return UpdatesState(
         node=node,
-        guards=guards,
-        is_known=is_known,
+        exclusion_files=exclusion_files,
+        has_job_state=has_job_state,
         now=host.clock.now(),
-        work=Work.parse(files.read(paths.UPDATES)),
-        told_turn=files.read(paths.UPDATE_SLOT) or "",
+        job=Work.parse(files.read(paths.UPDATES)),
+        started_slot=files.read(paths.UPDATE_SLOT) or "",
         request=files.read(paths.UPDATE_REQUESTED) or "",
         unit=unit,
         unit_age_s=host.clock.monotonic() - unit.began_s,
@@ -118,15 +119,15 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
         engine=engine,
         engine_journal=engine_journal,
         is_restart_pending=files.exists(paths.ENGINE_RESTART_PENDING),
-        turn=Turn.parse(turn_entry.value),
+        slot=Turn.parse(slot_entry.value),
         release=_own_release(spec, host),
         entries=host.consul.get(keys.updates(node), keys.release(node)),
-        turns=rolling_update.observe(spec, host) if engine.is_active else None,
+        rollout=rolling_update.observe(spec, host) if engine.is_active else None,
     )
 
 
 def _own_release(spec: NodeSpec, host: Host) -> str:
-    """Return what this server has for all nodes; "" on a worker, and where nobody wants it."""
+    """Return the release that this server offers; "" on a worker, or if the spec wants none."""
     if not spec.is_server or "nodeagent" not in spec.updates.packages:
         return ""
     digest = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
@@ -134,23 +135,23 @@ def _own_release(spec: NodeSpec, host: Host) -> str:
 
 
 def diff(spec: NodeSpec, state: UpdatesState) -> Plan:
-    changes = _guard(spec, state)
+    changes = _update_exclusion_files(spec, state)
     if spec.updates.window is None:
-        changes += _forget(spec, state)
+        changes += _withdraw_from_updates(spec, state)
         return change(*changes) if changes else done("updates are left to you")
-    if state.turns is not None:
-        changes += rolling_update.plan(spec, state.turns)
-    changes += _tell(spec, state)
+    if state.rollout is not None:
+        changes += rolling_update.plan(spec, state.rollout)
+    changes += _publish_report(spec, state)
     if changes:
         return change(*changes)
-    return _take_turn(spec, state) or _look(state) or _summary(spec, state)
+    return _plan_own_slot(spec, state) or _plan_check(state) or _done_with_summary(spec, state)
 
 
-def _guard(spec: NodeSpec, state: UpdatesState) -> list[Change]:
-    """Have the files of GUARDS there, or gone where the spec asks for no updates."""
+def _update_exclusion_files(spec: NodeSpec, state: UpdatesState) -> list[Change]:
+    """Write the files that keep other programs from restarting an Engine, or remove them."""
     wanted = dict(GUARDS.values()) if spec.updates.window is not None else {}
     changes: list[Change] = []
-    for path, text in state.guards.items():
+    for path, text in state.exclusion_files.items():
         if path in wanted and text != wanted[path]:
             changes.append(WriteFile(path, wanted[path], 0o644))
         if path not in wanted and text is not None:
@@ -158,15 +159,15 @@ def _guard(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     return changes
 
 
-def _forget(spec: NodeSpec, state: UpdatesState) -> list[Change]:
-    """Take back what this node has told the servers; its own file goes last."""
-    if not state.is_known:
+def _withdraw_from_updates(spec: NodeSpec, state: UpdatesState) -> list[Change]:
+    """Delete what this node has published about updates, and its files; the job's goes last."""
+    if not state.has_job_state:
         return []
     keys = Keys(spec.key_prefix)
     own_keys = [keys.updates(state.node)]
     if spec.is_server:
         own_keys.append(keys.release(state.node))
-    reason = "tell the servers that this node is not to be updated any more"
+    reason = "withdraw this node from updates"
     return [
         DeleteKeys(tuple(own_keys), reason),
         RemoveFile(paths.UPDATE_SLOT),
@@ -175,146 +176,146 @@ def _forget(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     ]
 
 
-def _tell(spec: NodeSpec, state: UpdatesState) -> list[Change]:
-    """Tell the servers what is due here, how the last turn ended, and what this server has."""
-    if state.request and state.turn.requests.get(state.node) == state.request:
+def _publish_report(spec: NodeSpec, state: UpdatesState) -> list[Change]:
+    """Publish what is due here, how the last slot ended, and which release this server offers."""
+    if state.request and state.slot.requests.get(state.node) == state.request:
         return [RemoveFile(paths.UPDATE_REQUESTED)]
     keys = Keys(spec.key_prefix)
     changes: list[Change] = []
     report = state.entries.get(keys.updates(state.node), ABSENT)
-    text = _report(spec, state).dump()
+    text = _build_report(spec, state).dump()
     if report.value != text:
-        reason = "tell the servers of this node's updates"
+        reason = "report this node's updates to the servers"
         changes.append(UpdateRecord(keys.updates(state.node), text, report.index, reason))
     release = state.entries.get(keys.release(state.node), ABSENT)
     if spec.is_server and release.value != state.release:
-        reason = "tell all nodes which nodeagent this server has"
+        reason = "publish which nodeagent this server has"
         changes.append(UpdateRecord(keys.release(state.node), state.release, release.index, reason))
     return changes
 
 
-def _report(spec: NodeSpec, state: UpdatesState) -> Report:
-    work = state.work
-    due = work.due
-    if _needs_reboot(spec, state):
+def _build_report(spec: NodeSpec, state: UpdatesState) -> UpdateReport:
+    job = state.job
+    due = job.due
+    needs_reboot = _needs_reboot(spec, state)
+    if needs_reboot:
         due = (*due, "reboot")
-    ended = work.turn
-    error = _error_of(work, work.turn)
-    if _is_own_turn(state):
-        error = _error_of(work, state.turn.number) or _failure(state)
-        is_over = work.turn >= state.turn.number and not _is_under_way(spec, state)
-        ended = state.turn.number if is_over or error else state.turn.number - 1
-    return Report(
+    finished_slot = job.last_slot
+    error = _error_in_slot(job, job.last_slot)
+    if _is_to_update_now(state):
+        error = _error_in_slot(job, state.slot.number) or _unit_failure(state)
+        is_over = job.last_slot >= state.slot.number and not _awaits_reboot_or_engine(spec, state)
+        finished_slot = state.slot.number if is_over or error else state.slot.number - 1
+    return UpdateReport(
         due=due,
-        stops_containers=work.stops_containers or "reboot" in due,
-        is_open=maintenance_window.is_open(spec.updates.window or "never", state.now),
+        stops_containers=job.stops_containers or needs_reboot,
+        is_window_open=maintenance_window.is_open(spec.updates.window or "never", state.now),
         request=state.request,
-        look=_last_look(state),
-        ended=ended,
+        check_serial=_last_check_serial(state),
+        finished_slot=finished_slot,
         error=error,
     )
 
 
-def _last_look(state: UpdatesState) -> int:
-    """Return the last `Turn.look` that this node has followed, or could not."""
-    return state.turn.look if state.unit.has_failed else state.work.look
+def _last_check_serial(state: UpdatesState) -> int:
+    """Return the last `check_serial` for which this node has checked, or has failed to."""
+    return state.slot.check_serial if state.unit.has_failed else state.job.check_serial
 
 
-def _error_of(work: Work, turn: int) -> str:
-    """Return why the updates of a turn failed; "" if they did not, or have yet to be made."""
-    has_ended = bool(work.history) and work.history[-1].turn == turn
-    return work.history[-1].error if has_ended else ""
+def _error_in_slot(job: Work, slot_number: int) -> str:
+    """Return why the updates in a slot failed; "" if they did not, or are yet to be installed."""
+    has_ended = bool(job.history) and job.history[-1].slot_number == slot_number
+    return job.history[-1].error if has_ended else ""
 
 
-def _is_own_turn(state: UpdatesState) -> bool:
+def _is_to_update_now(state: UpdatesState) -> bool:
     """Whether this node is to update itself now."""
-    return state.turn.node == state.node and state.turn.phase == "update"
+    return state.slot.node == state.node and state.slot.phase == "update"
 
 
 def _needs_reboot(spec: NodeSpec, state: UpdatesState) -> bool:
-    is_of_this_boot = bool(state.boot_id) and state.work.reboot_in == state.boot_id
+    is_of_this_boot = bool(state.boot_id) and state.job.boot_needing_reboot == state.boot_id
     return is_of_this_boot and spec.updates.reboot == "needed"
 
 
-def _is_under_way(spec: NodeSpec, state: UpdatesState) -> bool:
-    """Whether something of the turn is left, after the unit has made its updates."""
+def _awaits_reboot_or_engine(spec: NodeSpec, state: UpdatesState) -> bool:
+    """Whether the reboot or the Engine's start is still to come, after the job has finished."""
     is_engine_up = state.engine.is_active and not state.is_restart_pending
     return _needs_reboot(spec, state) or state.is_going_down or not is_engine_up
 
 
-def _failure(state: UpdatesState) -> str:
-    """Return why this node cannot end its turn by itself; "" where nothing speaks against it."""
-    last_line = ""
-    if state.told_turn == str(state.turn.number) and state.unit.has_failed:
+def _unit_failure(state: UpdatesState) -> str:
+    """Return the failure of a unit that keeps this node from finishing its slot; "" for none."""
+    if state.started_slot == str(state.slot.number) and state.unit.has_failed:
         last_line = f": {state.journal[-1]}" if state.journal else ""
         return f"{paths.UPDATE_UNIT} fails{last_line}"
-    has_tried = state.work.turn >= state.turn.number
+    has_tried = state.job.last_slot >= state.slot.number
     if has_tried and state.engine.active == "failed":
         last_line = f": {state.engine_journal[-1]}" if state.engine_journal else ""
         return f"{paths.ENGINE_UNIT} does not start{last_line}"
     return ""
 
 
-def _take_turn(spec: NodeSpec, state: UpdatesState) -> Plan | None:
-    """Do what is next in this node's turn; None where it has none, or has ended it."""
-    if state.turn.node != state.node or state.turn.phase not in ("drain", "update"):
+def _plan_own_slot(spec: NodeSpec, state: UpdatesState) -> Plan | None:
+    """Do what is next in this node's slot; None if it does not have the slot, or has finished."""
+    if state.slot.node != state.node or state.slot.phase not in ("drain", "update"):
         return None
-    if state.turn.phase == "drain":
+    if state.slot.phase == "drain":
         return wait("this node's tasks to move to others, before it is updated")
-    if _report(spec, state).ended >= state.turn.number:
+    if _build_report(spec, state).finished_slot >= state.slot.number:
         return None
     if state.is_going_down:
         return wait("the reboot")
-    if state.work.turn < state.turn.number:
-        number = str(state.turn.number)
-        begin = StartUnitNoBlock(paths.UPDATE_UNIT, "it is this node's turn to be updated")
-        if state.told_turn != number:
-            return change(WriteFile(paths.UPDATE_SLOT, number, 0o600), begin)
-        if state.unit.active == "inactive":  # it was looking for updates, or the power was cut
-            return change(begin)
+    if state.job.last_slot < state.slot.number:
+        number = str(state.slot.number)
+        start_job = StartUnitNoBlock(paths.UPDATE_UNIT, "this node has the update slot")
+        if state.started_slot != number:
+            return change(WriteFile(paths.UPDATE_SLOT, number, 0o600), start_job)
+        if state.unit.active == "inactive":  # it was only checking, or the power was cut
+            return change(start_job)
         return wait("this node's updates to be made")
-    if state.unit.active == "activating":  # it has noted its work, and has yet to end
+    if state.unit.active == "activating":  # it has recorded its result, and has yet to exit
         return wait("this node's updates to be made")
     if _needs_reboot(spec, state):
         return change(Reboot(paths.REBOOT_REQUESTED, "its updates need that"))
     return wait("the Engine to run after its update")
 
 
-def _look(state: UpdatesState) -> Plan | None:
-    """Look for updates every few hours, and when the servers ask for it; None otherwise."""
+def _plan_check(state: UpdatesState) -> Plan | None:
+    """Check for updates every few hours, and when the servers request it; None otherwise."""
     if state.unit.active == "activating":
         return None
-    if _last_look(state) < state.turn.look:
+    if _last_check_serial(state) < state.slot.check_serial:
         return change(
             StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
         )
-    pause_s = RETRY_S if state.work.trouble else LOOK_S
-    if state.now - state.work.looked < pause_s:
+    interval_s = RETRY_S if state.job.trouble else CHECK_INTERVAL_S
+    if state.now - state.job.checked_at < interval_s:
         return None
     if state.unit.began_s and state.unit_age_s < RETRY_S:
         return None
     return change(StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates"))
 
 
-def _summary(spec: NodeSpec, state: UpdatesState) -> Plan:
-    """Say what is due here, and whose turn it is."""
-    turn = state.turn
-    due = _report(spec, state).due
-    sentences = [f"due here: {', '.join(due)}" if due else "none is due here"]
-    if state.work.trouble:
-        sentences = [f"none is known: {state.work.trouble}"]
-    notice = f"updates have stopped: {turn.trouble}" if turn.trouble else ""
+def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
+    """Report what is due here, and which node is being updated."""
+    slot = state.slot
+    due = _build_report(spec, state).due
+    messages = [f"due here: {', '.join(due)}" if due else "none is due here"]
+    if state.job.trouble:
+        messages = [f"none is known: {state.job.trouble}"]
+    notice = f"updates have stopped: {slot.trouble}" if slot.trouble else ""
     if notice:
-        sentences.append(notice)
-    elif turn.node:
-        sentences.append(f"{turn.node} is updated now")
-    is_acting_soon = state.turns is not None and bool(turn.node)
-    return done("; ".join(sentences), is_pending=is_acting_soon, notice=notice)
+        messages.append(notice)
+    elif slot.node:
+        messages.append(f"{slot.node} is updated now")
+    is_acting_soon = state.rollout is not None and bool(slot.node)
+    return done("; ".join(messages), is_pending=is_acting_soon, notice=notice)
 
 
 def undo(_spec: NodeSpec, state: UpdatesState) -> Plan:
-    """Take back the two files."""
-    changes = [RemoveFile(path) for path, text in state.guards.items() if text is not None]
+    """Remove the configuration files for unattended-upgrades and needrestart."""
+    changes = [RemoveFile(path) for path, text in state.exclusion_files.items() if text is not None]
     return change(*changes) if changes else done("no package is kept from restarting an Engine")
 
 

@@ -1,4 +1,4 @@
-"""What the agent makes of a provider's notices; the servers' part is in clusters/test_drains.py."""
+"""How the agent handles termination notices; the servers' part is in clusters/test_drains.py."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ class Worker:
         self.notice: TerminationNotice | None = TerminationNotice("it goes")
 
     def start_agent(self) -> ShutdownDrain:
-        farewell = ShutdownDrain(self.machine.host, lambda: self.notice)
-        farewell.follow(self.spec)
-        return farewell
+        shutdown_drain = ShutdownDrain(self.machine.host, lambda: self.notice)
+        shutdown_drain.follow(self.spec)
+        return shutdown_drain
 
 
 @pytest.mark.parametrize(("left_s", "within_s"), [(math.inf, 60), (120, 60), (30, 10), (-5, 0)])
@@ -37,25 +37,25 @@ def test_new_tasks_get_the_time_that_the_deadline_leaves(left_s: float, within_s
     worker.start_agent().look()
     request = worker.drainer.request()
     assert request is not None
-    assert (request.why, request.within_s, request.is_forced) == ("notice", within_s, True)
+    assert (request.why, request.timeout_s, request.is_forced) == ("notice", within_s, True)
 
 
 def test_a_notice_from_before_the_node_has_joined_is_passed_on_once() -> None:
     worker = Worker()
     worker.machine.files.remove(paths.SWARM_MODE)
-    farewell = worker.start_agent()
-    farewell.look()
+    shutdown_drain = worker.start_agent()
+    shutdown_drain.look()
     assert worker.drainer.request() is None
     worker.machine.files.write(paths.SWARM_MODE, "native", None)
-    farewell.look()
+    shutdown_drain.look()
     request = worker.drainer.request()
     assert request is not None
     worker.machine.clock.wait(2)
-    farewell.look()
+    shutdown_drain.look()
     assert worker.drainer.request() == request
 
 
-def test_a_notice_that_ends_while_the_agent_is_down_is_taken_back() -> None:
+def test_a_notice_that_ends_while_the_agent_is_down_cancels_the_drain() -> None:
     worker = Worker()
     worker.start_agent().look()
     assert worker.drainer.request() is not None

@@ -19,12 +19,12 @@ from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import Exit
 from nodeagent.features.updates import maintenance_window, rolling_update
 from nodeagent.features.updates import step as updates
-from nodeagent.features.updates.rolling_update import LATE_S
+from nodeagent.features.updates.rolling_update import OVERDUE_S
 from nodeagent.features.updates.step import GUARDS, STEP, UpdatesState
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.machine.package_manager import Upgrade
 from nodeagent.operations import update_list
-from nodeagent.steps.records.update_records import Report, Turn, Work
+from nodeagent.steps.records.update_records import NEVER_RUN, Turn, UpdateReport, Work
 from tests.unit.agent.test_status import assert_fits
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
@@ -78,7 +78,7 @@ def updated_cluster(hours: str = OPEN, packages: str = "[engine, security]") -> 
 
 
 def make_due(world: World, *upgrades: Upgrade) -> None:
-    """Have these upgrades on every machine, found and told to the servers before the window."""
+    """Have these upgrades on every machine, found and reported to the servers before the window."""
     for machine in world.machines.values():
         machine.clock.t -= 3600
         machine.updater.available = list(upgrades)
@@ -123,34 +123,34 @@ def rounds(world: World, most: int = MAX_ROUNDS) -> Iterator[Cycle]:
         assert len(drained(world)) <= 1
 
 
-def ask(machine: Machine) -> None:
+def request_updates(machine: Machine) -> None:
     """Do what `nodeagent update --now` does."""
     machine.clock.t += 1  # since it was typed last
     machine.files.write(paths.UPDATE_REQUESTED, str(machine.clock.now()), 0o600)
 
 
-def turn(world: World) -> Turn:
+def slot(world: World) -> Turn:
     entry = world.kv.get("nodeagent/demo/worker/updates")
     return Turn.parse(entry.value if entry else "")
 
 
 def run_until_updated(world: World) -> list[str]:
-    """Run rounds until nobody has anything due; return the nodes in the order of their turns."""
-    first = turn(world).number + 1
+    """Run rounds until nobody has anything due; return the nodes in the order of their slots."""
+    first = slot(world).number + 1
     for _ in rounds(world):
         if is_updated(world):
-            works = {name: work_of(machine) for name, machine in world.machines.items()}
-            turned = [name for name, work in works.items() if work.turn >= first]
-            return sorted(turned, key=lambda name: works[name].turn)
-    raise AssertionError(turn(world))
+            jobs = {name: job_state(machine) for name, machine in world.machines.items()}
+            updated = [name for name, job in jobs.items() if job.last_slot >= first]
+            return sorted(updated, key=lambda name: jobs[name].last_slot)
+    raise AssertionError(slot(world))
 
 
 def is_updated(world: World) -> bool:
     is_due = any(machine.updater.available for machine in world.machines.values())
-    return not is_due and not turn(world).node
+    return not is_due and not slot(world).node
 
 
-def work_of(machine: Machine) -> Work:
+def job_state(machine: Machine) -> Work:
     return Work.parse(machine.files.read(paths.UPDATES))
 
 
@@ -205,12 +205,12 @@ def test_what_takes_a_reboot(update: Upgrade, reboots: int) -> None:
 def test_the_reboot_does_not_end_the_unit_that_asks_for_it(active: str, reboots: bool) -> None:
     state = UpdatesState(
         node="worker21",
-        guards={},
-        is_known=True,
-        work=Work(turn=7, reboot_in="this"),
+        exclusion_files={},
+        has_job_state=True,
+        job=replace(NEVER_RUN, last_slot=7, boot_needing_reboot="this"),
         unit=Unit("loaded", active),
         boot_id="this",
-        turn=Turn(number=7, node="worker21", phase="update"),
+        slot=Turn(number=7, node="worker21", phase="update"),
     )
     spec = make_spec("worker", updates="{window: never}")
     [report] = STEP.diff(spec, state).changes
@@ -269,24 +269,24 @@ def test_an_engine_gets_no_major_version_that_nobody_named(
     worker.updater.available = [DOCKERS, CONTAINERD]
     worker.updater.versions = dict(VERSIONS)
     worker.systemd.begin(paths.UPDATE_UNIT)
-    assert work_of(worker).due == due
-    assert work_of(worker).held == tuple(
+    assert job_state(worker).due == due
+    assert job_state(worker).held == tuple(
         f"{each} is another major version (for it: updates.engine)" for each in held
     )
-    ask(worker)
+    request_updates(worker)
     for _ in rounds(world, 30):
         pass
     assert worker.updater.installed == ["docker-ce", "containerd.io"]
-    assert turn(world).trouble == ""
-    assert work_of(worker).due == ()
+    assert slot(world).trouble == ""
+    assert job_state(worker).due == ()
 
 
-def test_an_engine_that_apt_keeps_back_is_told() -> None:
+def test_an_engine_that_apt_keeps_back_is_reported() -> None:
     worker = updated_cluster().machines["worker21"]
     worker.updater.kept = ("bash", "docker.io")
     worker.systemd.begin(paths.UPDATE_UNIT)
-    said = "apt keeps docker.io back (apt-get --simulate install docker.io says why)"
-    assert work_of(worker).held == (said,)
+    message = "apt keeps docker.io back (apt-get --simulate install docker.io says why)"
+    assert job_state(worker).held == (message,)
 
 
 def test_nothing_of_it_runs_where_it_was_not_asked_for() -> None:
@@ -303,11 +303,11 @@ def test_nothing_of_it_runs_where_it_was_not_asked_for() -> None:
 
 
 def test_a_window_that_ends_in_the_middle() -> None:
-    """The node whose turn it is goes on, and the next one has its turn the next day."""
+    """The node that has the slot continues, and the next one gets it the next day."""
     world = updated_cluster()
     make_due(world, ENGINE)
     for _ in rounds(world):
-        if turn(world).node:
+        if slot(world).node:
             break
     for machine in world.machines.values():
         machine.clock.t += 3600
@@ -315,7 +315,7 @@ def test_a_window_that_ends_in_the_middle() -> None:
         pass
     updated = [machine.name for machine in world.machines.values() if machine.updater.installed]
     assert updated == [ORDER[0]]
-    assert turn(world).node == ""
+    assert slot(world).node == ""
     assert drained(world) == set()
     open_window(world, after_s=22.5 * 3600)
     assert run_until_updated(world) == ORDER[1:]
@@ -339,13 +339,13 @@ def test_the_next_step_waits_for_the_tasks() -> None:
     swarm.tasks["worker21"] = 1
     swarm.is_slow = True
     for _ in rounds(world, 5):
-        assert turn(world).phase in ("", "drain")
+        assert slot(world).phase in ("", "drain")
     assert swarm.drained == {"worker21"}
     swarm.tasks.clear()
     swarm.lacking = 2
     for _ in rounds(world, 10):
-        assert turn(world).node == "worker21"
-    assert turn(world).phase == "return"
+        assert slot(world).node == "worker21"
+    assert slot(world).phase == "return"
     swarm.lacking = 0
     assert run_until_updated(world) == ORDER[1:]
 
@@ -358,10 +358,10 @@ def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:
     assert state is not None
     only_servers = {node: report for node, report in state.reports.items() if "server" in node}
     state = replace(state, reports=only_servers)
-    assert rolling_update.obstacle(server.spec, state) == ""
+    assert rolling_update.awaited_before_next_slot(server.spec, state) == ""
     two = tuple(entry for entry in state.cluster.swarm if entry.name != "server13")
     state = replace(state, cluster=replace(state.cluster, swarm=two))
-    assert rolling_update.obstacle(server.spec, state) == "Swarm manager no. 3"
+    assert rolling_update.awaited_before_next_slot(server.spec, state) == "Swarm manager no. 3"
 
 
 def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() -> None:
@@ -369,14 +369,14 @@ def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() 
     make_due(world, ENGINE)
     victim, other = world.machines["worker21"], world.machines["worker22"]
     for _ in rounds(world):
-        if turn(world).phase == "update":
+        if slot(world).phase == "update":
             break
     victim.lose_power()
     restarts = other.systemd.restarts
     updates = f"{{window: {OPEN}, packages: [engine, security]}}"
     other.spec = make_spec("worker", updates=updates, engine="{log: {max_size: 20m}}")
-    sentences = [cycle(other).message for _ in range(5)]
-    assert "worker21 to be updated" in sentences[-1]
+    messages = [cycle(other).message for _ in range(5)]
+    assert "worker21 to be updated" in messages[-1]
     assert other.systemd.restarts == restarts
     victim.boot()
     run_until_updated(world)
@@ -398,15 +398,15 @@ def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> No
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
-    words = " ".join(update_list.text(update_list.read(server.spec, server.host), 80).split())
-    assert "once that is mended: sudo nodeagent update --now" in words
+    text = " ".join(update_list.text(update_list.read(server.spec, server.host), 80).split())
+    assert "once that is mended: sudo nodeagent update --now" in text
     assert "No space left on device" in update_list.read(server.spec, server.host)["stopped"]
-    failed = turn(world)
-    ask(world.machines["worker22"])  # it cannot speak for worker21
+    failed = slot(world)
+    request_updates(world.machines["worker22"])  # it cannot speak for worker21
     for _ in rounds(world, 10):
-        assert (turn(world).phase, turn(world).number) == ("failed", failed.number)
+        assert (slot(world).phase, slot(world).number) == ("failed", failed.number)
     victim.updater.error = ""
-    ask(server)
+    request_updates(server)
     assert run_until_updated(world) == ORDER
     for _ in rounds(world, 3):
         pass
@@ -422,24 +422,24 @@ def test_an_engine_is_restarted_although_the_unit_was_killed_after_apt(upgrade: 
     worker.files.write(paths.UPDATE_SLOT, "1", 0o600)
     worker.systemd.begin(paths.UPDATE_UNIT)
     assert worker.systemd.unit(paths.ENGINE_UNIT).invocation != before
-    assert (work_of(worker).turn, work_of(worker).due) == (1, ())
+    assert (job_state(worker).last_slot, job_state(worker).due) == (1, ())
 
 
-def test_an_engine_that_was_updated_and_never_restarted_gets_a_turn() -> None:
+def test_an_engine_that_was_updated_and_never_restarted_gets_a_slot() -> None:
     world = updated_cluster()
     worker = world.machines["worker21"]
     before = worker.systemd.unit(paths.ENGINE_UNIT).invocation
     worker.updater.available = [ENGINE]
     worker.updater.install([ENGINE])
     worker.systemd.begin(paths.UPDATE_UNIT)
-    assert work_of(worker).due == ("restart of the updated Engine",)
+    assert job_state(worker).due == ("restart of the updated Engine",)
     drained_at_restart = None
     for _ in rounds(world, 15):
         is_restarted = worker.systemd.unit(paths.ENGINE_UNIT).invocation != before
         if is_restarted and drained_at_restart is None:
             drained_at_restart = set(drained(world))
     assert drained_at_restart == {"worker21"}
-    assert (len(work_of(worker).history), turn(world).node, work_of(worker).due) == (1, "", ())
+    assert (len(job_state(worker).history), slot(world).node, job_state(worker).due) == (1, "", ())
 
 
 def test_an_engine_that_does_not_start_any_more_stops_it_for_everybody() -> None:
@@ -451,30 +451,30 @@ def test_an_engine_that_does_not_start_any_more_stops_it_for_everybody() -> None
         pass
     others = [machine for machine in world.machines.values() if machine is not victim]
     for machine in others:
-        sentence = cycle(machine).message
-        assert "updates have stopped: worker21: " in sentence
+        message = cycle(machine).message
+        assert "updates have stopped: worker21: " in message
         assert machine.updater.installed == []
     assert drained(world) <= {"worker21"}
 
 
-def test_a_node_that_does_not_come_back_is_named_everywhere() -> None:
+def test_a_node_that_does_not_come_back_is_named_on_all_nodes() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     victim = world.machines["worker21"]
     for _ in rounds(world):
-        if turn(world).phase == "update":
+        if slot(world).phase == "update":
             break
     victim.lose_power()
     others = [machine for machine in world.machines.values() if machine is not victim]
     for machine in others:
-        machine.clock.t += LATE_S
+        machine.clock.t += OVERDUE_S
     for _ in range(5):
-        sentences = [cycle(machine).message for machine in others]
-    assert all("worker21 has not come back from its update" in text for text in sentences)
+        messages = [cycle(machine).message for machine in others]
+    assert all("worker21 has not come back from its update" in text for text in messages)
     assert not [machine.name for machine in others if machine.updater.installed]
     victim.boot()
     for machine in world.machines.values():
-        machine.clock.t -= LATE_S if machine is not victim else 0
+        machine.clock.t -= OVERDUE_S if machine is not victim else 0
     assert run_until_updated(world) == ORDER[1:]
     assert victim.updater.installed == ["docker.io"]
 
@@ -487,7 +487,7 @@ def test_nobody_goes_while_another_node_is_away() -> None:
     for _ in range(5):
         for machine in others:
             cycle(machine)
-    assert turn(world).node == ""
+    assert slot(world).node == ""
     world.machines["worker22"].boot()
     assert run_until_updated(world) == ORDER
 
@@ -518,7 +518,7 @@ def test_killed_after_every_change(name: str, after: int, death: str) -> None:
             break
     for machine in world.machines.values():
         assert machine.updater.installed == ["docker.io", "linux-image-amd64"]
-    assert turn(world).node == ""
+    assert slot(world).node == ""
     assert drained(world) == set()
     converge(world)
 
@@ -532,7 +532,7 @@ def test_a_single_server_is_updated_only_when_somebody_asks() -> None:
     for _ in rounds(world, 5):
         pass
     assert server.updater.installed == []
-    ask(server)
+    request_updates(server)
     assert run_until_updated(world) == ["server11"]
 
 
@@ -540,7 +540,7 @@ def test_a_worker_asks_for_itself_alone() -> None:
     world = updated_cluster(hours=CLOSED)
     make_due(world, ENGINE)
     worker = world.machines["worker22"]
-    ask(worker)
+    request_updates(worker)
     for _ in rounds(world, 20):
         pass
     updated = [machine.name for machine in world.machines.values() if machine.updater.installed]
@@ -552,30 +552,30 @@ def test_a_clock_that_is_ahead_silences_nobody() -> None:
     world = updated_cluster(hours=CLOSED)
     worker, server = world.machines["worker22"], world.machines["server11"]
     worker.clock.t += 365 * 86400
-    ask(worker)
+    request_updates(worker)
     for _ in rounds(world, 10):
         pass
     make_due(world, ENGINE)
-    ask(server)
+    request_updates(server)
     assert run_until_updated(world) == ORDER
 
 
-def test_what_came_out_since_the_last_look_is_updated_too() -> None:
-    """Nobody who types `update --now` for a hole that is in the news wants that of yesterday."""
+def test_what_came_out_since_the_last_check_is_updated_too() -> None:
+    """Nobody who types `update --now` for a new vulnerability wants yesterday's updates."""
     world = updated_cluster(hours=CLOSED)
     for machine in world.machines.values():
         machine.updater.available = [KERNEL]
-    ask(world.machines["server12"])
+    request_updates(world.machines["server12"])
     assert run_until_updated(world) == ORDER
 
 
-def test_a_node_that_cannot_look_holds_up_nobody() -> None:
+def test_a_node_that_cannot_check_holds_up_nobody() -> None:
     world = updated_cluster(hours=CLOSED)
     for machine in world.machines.values():
         machine.updater.available = [KERNEL]
     broken = world.machines["worker22"]
     broken.systemd.failing_units[paths.UPDATE_UNIT] = ("MemoryError",)
-    ask(world.machines["server12"])
+    request_updates(world.machines["server12"])
     others = [machine for machine in world.machines.values() if machine is not broken]
     for _ in rounds(world, 40):
         pass
@@ -595,7 +595,7 @@ def test_consul_and_nodeagent_are_updated_without_a_drain() -> None:
     world = updated_cluster(packages="[consul]")
     for machine in world.machines.values():
         machine.images.builds[machine.spec.consul.image] += 1
-        machine.clock.on_wait = partial(run_agent, machine)  # beside the unit
+        machine.clock.on_wait = partial(run_agent, machine)  # while the unit runs
         machine.systemd.begin(paths.UPDATE_UNIT)
     for _ in rounds(world, 40):
         assert drained(world) == set()
@@ -605,7 +605,7 @@ def test_consul_and_nodeagent_are_updated_without_a_drain() -> None:
 
 
 def offer_release(world: World, sha256: str) -> None:
-    """Have a file of this digest where nodes look for releases, and have all of them look."""
+    """Offer a file of this digest where nodes download releases, and have all of them check."""
     for _ in rounds(world, 2):
         pass
     for machine in world.machines.values():
@@ -622,7 +622,7 @@ def test_the_newest_release_of_any_server_goes_to_all(monkeypatch: pytest.Monkey
     world.machines["server12"].files.texts[paths.RELEASE_DIGEST] = f"{sha256}\n"
     world.machines["worker21"].files.texts[paths.RELEASE_DIGEST] = "0" * 64
     offer_release(world, sha256)
-    assert turn(world).release == f"99.0 {sha256}"
+    assert slot(world).release == f"99.0 {sha256}"
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {("nodeagent",)}
 
 
@@ -636,8 +636,8 @@ def test_of_two_builds_of_a_version_all_get_the_first(digests: str) -> None:
     for name in ("server11", "server13"):
         world.machines[name].files.texts[paths.RELEASE_DIGEST] = second
     offer_release(world, second)
-    assert turn(world).release == f"{__version__} {first}"
-    assert {work_of(machine).due for machine in world.machines.values()} == {()}
+    assert slot(world).release == f"{__version__} {first}"
+    assert {job_state(machine).due for machine in world.machines.values()} == {()}
 
 
 @pytest.mark.parametrize("acting", ["of this release", "of 0.1.0"])
@@ -657,22 +657,22 @@ def test_no_node_installs_what_a_worker_calls_a_release(
     if acting == "of 0.1.0":
         monkeypatch.setattr(rolling_update, "_newest_release", lambda *_: f"99.0 {sha256}")
     offer_release(world, sha256)
-    assert turn(world).release == (f"99.0 {sha256}" if acting == "of 0.1.0" else "")
+    assert slot(world).release == (f"99.0 {sha256}" if acting == "of 0.1.0" else "")
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {()}
 
 
-def test_a_worker_does_not_choose_the_numbers_of_turns() -> None:
+def test_a_worker_does_not_choose_the_numbers_of_slots() -> None:
     """They would soon be too long to be read."""
     world = updated_cluster()
     make_due(world, ENGINE)
     server = world.machines["server11"]
     state = rolling_update.observe(server.spec, server.host)
     assert state is not None
-    boasting = replace(state.reports["worker21"], ended=2**63 - 1)
+    boasting = replace(state.reports["worker21"], finished_slot=2**63 - 1)
     state = replace(state, reports={**state.reports, "worker21": boasting})
     [begin] = rolling_update.plan(server.spec, state)
     begin.apply(server.host)
-    assert 0 < turn(world).number <= server.clock.now()
+    assert 0 < slot(world).number <= server.clock.now()
 
 
 def test_other_programs_are_kept_from_restarting_an_engine() -> None:
@@ -706,7 +706,29 @@ def test_other_programs_are_kept_from_restarting_an_engine() -> None:
     ],
 )
 def test_a_report_that_a_workers_root_made_up_is_none(text: str) -> None:
-    assert Report.parse(text) is None
+    assert UpdateReport.parse(text) is None
+
+
+def test_records_keep_the_keys_that_other_releases_read() -> None:
+    report = (
+        '{"due": ["reboot"], "stops_containers": true, "is_open": true, "request": "1.5", '
+        '"look": 2, "ended": 7, "error": "e"}'
+    )
+    slot_text = (
+        '{"number": 7, "node": "w1", "phase": "of-a-newer-release", "since": 1.5, "availability": '
+        '"active", "lacking": 1, "trouble": "t", "requests": {"w1": "1.5"}, "asking": ["w1"], '
+        '"look": 2, "release": "r"}'
+    )
+    job = (
+        '{"looked": 1.5, "due": ["d"], "held": ["h"], "stops_containers": true, "trouble": "t", '
+        '"turn": 7, "look": 2, "reboot_in": "b", "history": '
+        '[{"turn": 7, "began": 1.5, "made": ["m"], "ended": 2.5, "error": "e"}]}\n'
+    )
+    parsed_report = UpdateReport.parse(report)
+    assert parsed_report is not None
+    assert parsed_report.dump() == report
+    assert Turn.parse(slot_text).dump() == slot_text
+    assert Work.parse(job).dump() == job
 
 
 def test_a_unit_that_crashes_is_a_failed_update() -> None:
@@ -717,7 +739,7 @@ def test_a_unit_that_crashes_is_a_failed_update() -> None:
     with contextlib.suppress(StopIteration):
         for _ in rounds(world, 10):
             pass
-    assert turn(world).trouble == "worker21: nodeagent-update.service fails: MemoryError"
+    assert slot(world).trouble == "worker21: nodeagent-update.service fails: MemoryError"
     unit = victim.systemd.units[paths.UPDATE_UNIT]
     assert unit == replace(unit, active="failed")
     assert isinstance(unit, Unit)
