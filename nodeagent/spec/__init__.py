@@ -1,1 +1,1 @@
-"""What an operator asks of a node: its spec, its keys, and its Engine's options."""
+"""The desired state of a node: its spec, its secrets, and its Engine's options."""

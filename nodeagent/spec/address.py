@@ -1,12 +1,12 @@
-"""Which of this machine's addresses is its cluster address.
+"""Chooses this machine's cluster address from among its IPv4 addresses.
 
-The spec's `address` is the same on all machines, so it mostly is a network or an interface, and may
-match several addresses. `cluster_address` picks the one by which other machines reach this one for
-as long as it runs, or raises. `kept_address` stands before it, where the spec is read: a node that
-is in a cluster stays at the address it has there.
+The spec's `address` is the same on all machines, so it is usually a network or an interface, and
+may match several addresses. `cluster_address` picks the one at which other machines reach this one
+for as long as it runs, or raises. `pinned_address` is applied earlier, when the spec is read: a
+node that is in a cluster keeps the address it has there.
 
-Consul, the Swarm and the certificates all hold the result, so whatever changes here must give nodes
-that are running the address that they have.
+Consul, the Swarm and the certificates all store the result, so no change to this module may give a
+running node a different address.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from nodeagent.errors import HostError
-from nodeagent.machine import json_text
+from nodeagent.machine import records
 from nodeagent.machine.model import Interface
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.spec.value_types import PUBLIC
+from nodeagent.spec.value_types import AUTO_PUBLIC
 
-Interfaces = Sequence[Interface]  # one for each address: an interface may be there twice
+Interfaces = Sequence[Interface]  # one entry per address, so an interface may appear twice
 
 _BRIDGE = re.compile("docker|br-[0-9a-f]{12}$")  # Docker's own names for bridges
-# RFC 1918, RFC 6598 (Tailscale and carriers) and RFC 3927. Python's `is_private` would not do: it
-# leaves out the second, and has the ranges for documentation.
+# RFC 1918, RFC 6598 (Tailscale and carriers) and RFC 3927. Python's `is_private` does not fit: it
+# omits the second range, and includes the ranges reserved for documentation.
 _PRIVATE_RANGES = tuple(
     IPv4Network(network)
     for network in (
@@ -41,9 +42,10 @@ _PRIVATE_RANGES = tuple(
 
 
 class NoAddress(HostError):
-    """The spec's `address` names none of this machine's addresses, or more than one.
+    """The spec's `address` matches none of this machine's addresses, or more than one.
 
-    The identity step blocks on it; where it goes away during a cycle, that step is tried again.
+    The step `identity` blocks on this error. If the address disappears during a cycle, the step
+    that was running is retried.
     """
 
     def __init__(self, cause: str) -> None:
@@ -53,34 +55,34 @@ class NoAddress(HostError):
 def address_of(spec: Spec, host: Host) -> str:
     """Return this node's cluster address; raises NoAddress.
 
-    A round asks the machine for its interfaces once, and all its steps get the same answer.
+    The machine's interfaces are read once per round, so all steps of a round get the same address.
     """
     return cluster_address(spec.address, host.network.interfaces())
 
 
 @functools.lru_cache(maxsize=4)
 def cluster_address(spec_address: str, interfaces: tuple[Interface, ...]) -> str:
-    """Return the one IPv4 address that the spec's `address` means, without a prefix length.
+    """Return the one IPv4 address that the spec's `address` selects, without a prefix length.
 
-    `spec_address` is an address, a network, the name of an interface or `PUBLIC`. Raises NoAddress
-    with a sentence that lists what the machine has.
+    `spec_address` is an address, a network, the name of an interface or `AUTO_PUBLIC`. Raises
+    NoAddress with a message that lists the machine's addresses.
     """
-    candidates = _matching(spec_address, interfaces)
+    candidates = _matching_addresses(spec_address, interfaces)
     if len(candidates) > 1:
         candidates = _without_bridges(candidates) or candidates
-        candidates = _without_shared(candidates)
+        candidates = _without_floating(candidates)
     if len(candidates) == 1:
         return str(_ip(candidates[0]))
     if candidates:
-        listed = _listed(candidates)
+        listed = _format_addresses(candidates)
         count = len(candidates)
         raise NoAddress(f"address {spec_address} matches {count} addresses here: {listed}")
-    listed = _listed(_usable(interfaces)) or "it has none"
+    listed = _format_addresses(_without_loopback(interfaces)) or "it has none"
     raise NoAddress(f"address {spec_address} matches none of this machine's: {listed}")
 
 
 def find_address(spec_address: str, interfaces: tuple[Interface, ...]) -> str:
-    """As `cluster_address`, and "" where that raises."""
+    """Like `cluster_address`, but return "" instead of raising."""
     try:
         return cluster_address(spec_address, interfaces)
     except NoAddress:
@@ -98,55 +100,64 @@ def is_public(address: str) -> bool:
     return private_range(address) is None and not IPv4Address(address).is_loopback
 
 
-def across_subnets(address: str) -> str:
-    """Return the spec's `address` that means this one, and its like in any other subnet."""
-    return str(private_range(address) or PUBLIC)
+def address_for_any_subnet(address: str) -> str:
+    """Return a value for the spec's `address` that also matches other subnets' addresses.
+
+    That is the whole private range of this address, or `AUTO_PUBLIC` if it is in none.
+    """
+    return str(private_range(address) or AUTO_PUBLIC)
 
 
-def subnet_of(address: str, interfaces: Interfaces) -> IPv4Network:
+def subnet_containing(address: str, interfaces: Interfaces) -> IPv4Network:
     """Return the subnet of an address that this machine has."""
     entry = next(entry for entry in interfaces if str(_ip(entry)) == address)
     return IPv4Interface(entry.address).network
 
 
-def _listed(entries: Interfaces) -> str:
+def _format_addresses(entries: Interfaces) -> str:
     """Return `10.10.0.11 (eth1), 10.20.0.11 (eth2)`."""
     return ", ".join(f"{_ip(entry)} ({entry.name})" for entry in entries)
+
+
+@dataclass(frozen=True)
+class _RecordedAddress:
+    """The one field of identity.json that is needed here."""
+
+    address: str = ""
 
 
 def kept_address(
     spec_address: str, interfaces: Interfaces, identity: str | None, *, is_member: bool
 ) -> str:
-    """Return the address that this node has been in its cluster with, or `spec_address` as it is.
+    """Return the address recorded for this node if it still applies, else `spec_address`.
 
-    `identity` is the text of paths.IDENTITY, which has the recorded address.
+    `identity` is the text of paths.IDENTITY, which holds the recorded address.
 
-    The node keeps it as long as the machine has it and the spec means it, whatever addresses come
-    beside it: keepalived adds shared ones with the length of the network, too. Before the node has
-    been a member, that is so only on one interface. Of two, the first that came up may be the wrong
-    one: a droplet's anchor address looks as private as its address in the VPC.
+    The node keeps that address as long as the machine has it and the spec matches it, even if other
+    matching addresses appear: keepalived can add floating addresses with the network's prefix
+    length. Until the node has been a member, this applies only if all matching addresses are on one
+    interface. With two interfaces, the first to come up may be the wrong one: a droplet's anchor
+    address looks as private as its address in the VPC.
     """
-    try:
-        record = json_text.parse(identity or "{}")
-        recorded = record.get("address", "")
-    except (ValueError, AttributeError):
-        return spec_address  # the step `identity` says what is wrong with the record
-    candidates = _matching(spec_address, interfaces)
+    record = records.parse(_RecordedAddress, identity)
+    if record is None:
+        return spec_address  # if it is damaged, the step `identity` reports that
+    candidates = _matching_addresses(spec_address, interfaces)
     addresses = [str(_ip(entry)) for entry in candidates]
-    if recorded not in addresses:
+    if record.address not in addresses:
         return spec_address
     names = {entry.name for entry in _without_bridges(candidates)}
     if is_member or len(names) == 1:
-        return str(recorded)
+        return record.address
     return spec_address
 
 
-def _matching(spec_address: str, interfaces: Interfaces) -> Interfaces:
-    """Return all addresses that the spec's `address` can mean."""
-    usable = _usable(interfaces)
+def _matching_addresses(spec_address: str, interfaces: Interfaces) -> Interfaces:
+    """Return all addresses that the spec's `address` matches."""
+    usable = _without_loopback(interfaces)
     if any(entry.name == spec_address for entry in interfaces):
         return [entry for entry in usable if entry.name == spec_address]
-    if spec_address == PUBLIC:
+    if spec_address == AUTO_PUBLIC:
         return _without_bridges([entry for entry in usable if is_public(str(_ip(entry)))])
     if not spec_address[0].isdigit():
         return []  # the name of an interface that is not here
@@ -154,22 +165,22 @@ def _matching(spec_address: str, interfaces: Interfaces) -> Interfaces:
     return [entry for entry in usable if _ip(entry) in network]
 
 
-def _usable(interfaces: Interfaces) -> Interfaces:
+def _without_loopback(interfaces: Interfaces) -> Interfaces:
     """Leave out 127.0.0.0/8: no other machine reaches it."""
     return [entry for entry in interfaces if not _ip(entry).is_loopback]
 
 
 def _without_bridges(candidates: Interfaces) -> Interfaces:
-    """Leave out Docker's bridges, which lead nowhere."""
+    """Leave out Docker's bridges, which other machines cannot reach."""
     return [entry for entry in candidates if not _BRIDGE.match(entry.name)]
 
 
-def _without_shared(candidates: Interfaces) -> Interfaces:
-    """Leave out addresses that go from machine to machine, or that many machines have.
+def _without_floating(candidates: Interfaces) -> Interfaces:
+    """Leave out floating addresses, which move between machines or exist on many of them.
 
-    Such an address has no network of its own (/32), and stands beside one that has: on its
-    interface, within its network, or on lo. A cloud that routes each address gives nothing but /32:
-    then all count.
+    Such an address is a /32 that accompanies an address with a real network: it is on the same
+    interface, within that network, or on lo. A cloud that routes each address separately assigns
+    only /32 addresses, and then none is left out.
     """
     with_network = [entry for entry in candidates if not entry.address.endswith("/32")]
     if not with_network:
@@ -182,13 +193,13 @@ def _without_shared(candidates: Interfaces) -> Interfaces:
     own_addresses = []
     for entry in candidates:
         is_in_network = any(_ip(entry) in network for network in networks)
-        is_beside = entry.name in names or is_in_network
-        if entry in with_network or not is_beside:
+        is_floating = entry.name in names or is_in_network
+        if entry in with_network or not is_floating:
             own_addresses.append(entry)
     return own_addresses
 
 
-@functools.lru_cache(maxsize=256)  # asked many times a round, always for the same few
+@functools.lru_cache(maxsize=256)  # called many times per round, with the same few arguments
 def _ip(interface: Interface) -> IPv4Address:
     return IPv4Interface(interface.address).ip
 

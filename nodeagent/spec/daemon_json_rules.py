@@ -1,10 +1,11 @@
-"""What an Engine cannot have in daemon.json although its own check takes it.
+"""Finds options in daemon.json that pass the Engine's own validation and still do not work.
 
-`dockerd --validate` looks at names and types, and Engines before 23.0 do not know it. They tell the
-rules that stand here only by not starting, or by refusing to join a Swarm. The step `engine` asks
-for them before it writes the file, and `diagnose` to explain a file that is there.
+`dockerd --validate` checks only names and types, and Engines before 23.0 do not have it. An Engine
+reveals the rules in this module only by failing to start, or by refusing to join a Swarm. The step
+`engine` checks them before it writes the file, and `diagnose` uses them to explain an existing
+file.
 
-All functions are pure. `flags` are the values that the Engine's unit gives on its command line, by
+All functions are pure. `flags` are the values that the Engine's unit passes on the command line, by
 their keys in daemon.json.
 """
 
@@ -25,12 +26,12 @@ from nodeagent.spec.engine_options import CLASSIC_BEFORE, STORE, FlagValues, Opt
 # them to start (moby daemon/config, `verifySwarmCompatible`).
 NOT_WITH_SWARM = ("live-restore", *STORE)
 
-# An Engine whose firewall is nftables can be in a native Swarm since then, if this feature is on
-# (moby daemon/config/config_linux.go, `IsSwarmCompatible`).
+# An Engine whose firewall is nftables can be in a native Swarm from this version on, if this
+# feature is on (moby daemon/config/config_linux.go, `IsSwarmCompatible`).
 SWARM_NFTABLES = "swarm-nftables"
 SWARM_NFTABLES_SINCE = (29, 6)
 
-CONTAINERD_STORE = "containerd-snapshotter"  # the feature by which containerd keeps the images
+CONTAINERD_STORE = "containerd-snapshotter"  # the feature that stores images in containerd
 
 LOG_DRIVERS = (  # moby daemon/logdrivers_linux.go; any other name may be a plugin's
     "json-file",
@@ -47,7 +48,8 @@ LOG_DRIVERS = (  # moby daemon/logdrivers_linux.go; any other name may be a plug
 )
 
 # The options of the drivers that write files (moby daemon/logger/{jsonfilelog,local},
-# `ValidateLogOpt`), as of Engine 29.7. What a newer Engine knows besides, it shows when it starts.
+# `ValidateLogOpt`), as of Engine 29.7. Whether a newer Engine accepts further options shows only
+# when it starts.
 _OPTS_OF_LOG_FILES = ("mode", "max-buffer-size", "max-size", "max-file", "compress")
 _OPTS_OF_LOG_LINES = ("labels", "labels-regex", "env", "env-regex", "tag")
 LOG_OPTS = {
@@ -69,21 +71,22 @@ def refusal(
     is_classic: bool,
     flags: FlagValues | None = None,
 ) -> tuple[str, str]:
-    """Return why this Engine cannot have these options, and what mends it; ("", "") if it can.
+    """Return why this Engine cannot run with these options, and the fix; ("", "") if it can.
 
-    `build` is the installed version, and `has_consul` whether this build can keep its networks in
-    Consul. `is_classic`: the node is in a classic Swarm, so that the rules of a native do not hold.
+    `build` is the installed version, and `has_consul` says whether this build can store its
+    networks in Consul. If `is_classic`, the node is in a classic Swarm, and the rules for a native
+    Swarm do not apply.
     """
-    reason = _store_fault(options, build, has_consul=has_consul)
+    reason = _cluster_store_problem(options, build, has_consul=has_consul)
     if reason:
-        return reason, _removal("cluster-store and cluster-advertise")
+        return reason, _fix_by_removing("cluster-store and cluster-advertise")
     if not is_classic:
         for key in NOT_WITH_SWARM:
             if options.get(key):
                 return (
                     f"{key} in {paths.DAEMON_JSON} is {json.dumps(options[key])}, "
                     "which an Engine in Swarm mode cannot have",
-                    _removal(key),
+                    _fix_by_removing(key),
                 )
         if has_firewall_without_swarm(options, flags or {}, build):
             return (
@@ -92,29 +95,29 @@ def refusal(
                 f"remove firewall-backend from {paths.DAEMON_JSON}, {paths.SPEC} or the flags of "
                 "docker.service, then systemctl restart docker.service",
             )
-    reason = _log_fault(options, build) or _network_fault(options) or _mirror_fault(options)
+    reason = _log_problem(options, build) or _network_problem(options) or _mirror_problem(options)
     if reason:
         return reason, f"correct it in {paths.DAEMON_JSON} or {paths.SPEC}"
     return "", ""
 
 
-def _removal(keys: str) -> str:
+def _fix_by_removing(keys: str) -> str:
     return f"remove {keys} from {paths.DAEMON_JSON}, then systemctl restart docker.service"
 
 
 def has_firewall_without_swarm(options: Options, flags: FlagValues, build: str) -> bool:
     """Whether this Engine refuses to be in a native Swarm because its firewall is nftables."""
-    if _in_use("firewall-backend", options, flags) != "nftables":
+    if _effective_value("firewall-backend", options, flags) != "nftables":
         return False
-    if _in_use("iptables", options, flags) in (False, "false"):  # the Engine makes no rules at all
-        return False
+    if _effective_value("iptables", options, flags) in (False, "false"):
+        return False  # the Engine creates no rules at all
     is_on = has_feature(options, SWARM_NFTABLES)
     for feature in flags.get("features", ()):
         is_on |= feature in (SWARM_NFTABLES, f"{SWARM_NFTABLES}=true")
     return not (is_on and version_of(build) >= SWARM_NFTABLES_SINCE)
 
 
-def _in_use(key: str, options: Options, flags: FlagValues) -> Any:
+def _effective_value(key: str, options: Options, flags: FlagValues) -> Any:
     """Return the value that the Engine runs with: a flag's last one, else that of the file."""
     values = flags.get(key)
     return values[-1] if values else options.get(key)
@@ -126,10 +129,10 @@ def has_feature(options: Options, name: str) -> bool:
     return isinstance(features, dict) and features.get(name) is True
 
 
-# -- the store of a classic Swarm
+# -- the cluster store of a classic Swarm
 
 
-def _store_fault(options: Options, build: str, *, has_consul: bool) -> str:
+def _cluster_store_problem(options: Options, build: str, *, has_consul: bool) -> str:
     store = options.get("cluster-store")
     has_store = bool(store or options.get("cluster-advertise"))
     if has_store and version_of(build) >= CLASSIC_BEFORE:
@@ -143,14 +146,15 @@ def _store_fault(options: Options, build: str, *, has_consul: bool) -> str:
 
 
 def store_removed(key: str, build: str) -> str:
-    """Return the sentence for one of the store's options in an Engine that is too new for it."""
+    """Return the message for a cluster-store option in an Engine that no longer supports it."""
     return f"{key} was removed in Docker Engine 23.0 and this is {build}"
 
 
 # -- logs
 
 
-def _log_fault(options: Options, build: str) -> str:
+def _log_problem(options: Options, build: str) -> str:
+    """Return what is wrong with `log-driver` or `log-opts`; "" if nothing is."""
     driver = options.get("log-driver", "json-file")
     if not isinstance(driver, str) or _is_misspelt_driver(driver):
         return f"log-driver is {json.dumps(driver)}, which no Docker Engine has"
@@ -175,7 +179,7 @@ def _log_fault(options: Options, build: str) -> str:
 
 
 def _is_misspelt_driver(driver: str) -> bool:
-    """Whether a name is close to that of a driver, and no plugin's."""
+    """Whether a name is close to that of a built-in driver, and is not a plugin's name."""
     if driver in LOG_DRIVERS or "/" in driver:
         return False
     return bool(nearest(driver, LOG_DRIVERS))
@@ -192,7 +196,7 @@ def _has_log_option(driver: str, name: str, build: str) -> bool:
 
 
 def _can_compress(driver: str, opts: Mapping[str, str]) -> bool:
-    """Whether there are older files to compress, by the driver's defaults where `opts` has none."""
+    """Whether there are rotated files to compress; the driver's defaults fill gaps in `opts`."""
     has_size = bool(opts.get("max-size")) or driver == "local"
     default_files = "1" if driver == "json-file" else "5"
     max_file = opts.get("max-file", default_files)
@@ -202,20 +206,21 @@ def _can_compress(driver: str, opts: Mapping[str, str]) -> bool:
 # -- networks and registries
 
 
-def _network_fault(options: Options) -> str:
+def _network_problem(options: Options) -> str:
     bip = options.get("bip")
-    if bip and not _passes(ipaddress.ip_interface, bip):
+    if bip and not _is_valid(ipaddress.ip_interface, bip):
         return f"bip is {json.dumps(bip)}, which is not a network"
     pools = options.get("default-address-pools") or []
     if not isinstance(pools, list):
         return f"default-address-pools is {json.dumps(pools)}, which is not a list of networks"
     for pool in pools:
-        if not _passes(_check_pool, pool):
+        if not _is_valid(_check_pool, pool):
             return f"default-address-pools is {json.dumps(pool)}, which is not a network"
     return ""
 
 
-def _passes(check: Callable[[Any], object], value: Any) -> bool:
+def _is_valid(check: Callable[[Any], object], value: Any) -> bool:
+    """Whether `check` accepts the value without raising."""
     try:
         check(value)
     except (ValueError, KeyError, TypeError):
@@ -224,7 +229,7 @@ def _passes(check: Callable[[Any], object], value: Any) -> bool:
 
 
 def _check_pool(pool: Any) -> None:
-    """Raise ValueError, KeyError or TypeError for what is no pool of networks.
+    """Raise ValueError, KeyError or TypeError unless this is a valid address pool.
 
     `size` is the length of each network's prefix, which is longer than that of the `base`.
     """
@@ -233,7 +238,7 @@ def _check_pool(pool: Any) -> None:
         raise ValueError(f"no networks of /{pool['size']} in {base}")
 
 
-def _mirror_fault(options: Options) -> str:
+def _mirror_problem(options: Options) -> str:
     mirrors = options.get("registry-mirrors")
     if not isinstance(mirrors, list):
         return ""

@@ -1,7 +1,7 @@
 """The keys of daemon.json: types, values, and which versions of the Engine have them.
 
 With these tables, mistakes in a spec are found on a machine that has no Engine. `diagnose` uses
-them for Engines before 23.0, which cannot check a file; it asks any newer Engine itself, by
+them for Engines before 23.0, which cannot check a file; a newer Engine checks the file itself, with
 `dockerd --validate`.
 
 The tables hold for all minor versions from 20.10 to 29.7. To extend them for a newer Engine, read
@@ -17,9 +17,9 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-# By the type of their value in Python, and that type in the words of a message. Fields of moby's
+# Keyed by the Python type of the value, and by what messages call that type. Fields of moby's
 # daemon/config for which cmd/dockerd has no flag are not listed if the Engine refuses them.
-_KEYS_OF_TYPE = {
+_KEYS_BY_TYPE = {
     (str, "a text"): (
         "bridge fixed-cidr fixed-cidr-v6 bip bip6 firewall-backend tlscacert tlscert tlskey "
         "storage-driver pidfile data-root exec-root group api-cors-header log-level log-format "
@@ -53,15 +53,15 @@ _KEYS_OF_TYPE = {
 
 
 def _type_of_each_key() -> dict[str, tuple[type, str]]:
-    type_of: dict[str, tuple[type, str]] = {}
-    for kind_and_name, keys in _KEYS_OF_TYPE.items():
+    type_by_key: dict[str, tuple[type, str]] = {}
+    for kind_and_name, keys in _KEYS_BY_TYPE.items():
         for key in keys.split():
-            type_of[key] = kind_and_name
-    return type_of
+            type_by_key[key] = kind_and_name
+    return type_by_key
 
 
 TYPE_OF = _type_of_each_key()
-KEYS_OF_SEVERAL_TYPES = ("default-shm-size",)  # a text or a number
+KEYS_OF_SEVERAL_TYPES = ("default-shm-size",)  # a string or a number
 
 # Objects that are each one option. The keys within any other object count as options themselves
 # when the Engine compares its file with its flags (moby daemon/config, `flatOptions`).
@@ -145,7 +145,7 @@ _FLAGS_WITH_PLURAL_KEY = (
     "default-network-opt",
     "cdi-spec-dir",
 )
-KEY_OF_FLAG = {
+KEY_BY_FLAG = {
     "add-runtime": "runtimes",
     "insecure-registry": "insecure-registries",
     "registry-mirror": "registry-mirrors",
@@ -154,31 +154,32 @@ KEY_OF_FLAG = {
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """Return which of the known words a misspelt one clearly means; or ""."""
+    """Return the known word that a misspelt one clearly stands for; "" if there is none."""
     import difflib  # only a mistake needs it
 
     matches = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=0.8)
     return matches[0] if matches else ""
 
 
-def as_meant(options: Any) -> Any:
-    """Return a spec's options as daemon.json has them, where they can only mean one thing.
+def normalize_types(options: Any) -> Any:
+    """Return a spec's options with their values converted to the types that daemon.json needs.
 
-    People leave out the brackets of a list of one, and quote numbers. What is no mapping comes back
-    as it is, for whoever checks the spec's types.
+    People omit the brackets around a single list entry, and quote numbers. Only unambiguous values
+    are converted. Anything but a mapping is returned unchanged, for the spec's type check to
+    report.
     """
     if not isinstance(options, dict):
         return options
-    # YAML leaves a character that JSON escapes in two halves, which this puts together.
+    # PyYAML leaves an escaped surrogate pair as two characters; this round trip joins them.
     options = json.loads(json.dumps(options))  # noqa: TID251 - our own text, also of NaN
-    meant = {}
+    converted = {}
     for key, value in options.items():
-        kind, _ = TYPE_OF.get(key, (object, ""))
-        meant[key] = _as_type(kind, value)
-    return meant
+        expected_type, _ = TYPE_OF.get(key, (object, ""))
+        converted[key] = _convert_to_type(expected_type, value)
+    return converted
 
 
-def _as_type(kind: type, value: Any) -> Any:
+def _convert_to_type(kind: type, value: Any) -> Any:
     if kind is str and type(value) is int:
         return str(value)
     if not isinstance(value, str):
@@ -193,11 +194,11 @@ def _as_type(kind: type, value: Any) -> Any:
 
 
 def fault(options: Mapping[str, Any]) -> str | None:
-    """Return what no Engine takes among a spec's options, as a sentence; None if all can be."""
+    """Return a message about the first option that no Engine accepts; None if there is none."""
     for key, value in options.items():
-        key_fault = _type_fault(key, value) if key in TYPE_OF else _name_fault(key)
-        if key_fault:
-            return key_fault
+        problem = _type_problem(key, value) if key in TYPE_OF else _name_problem(key)
+        if problem:
+            return problem
     for value in _keys_and_values(options):
         if isinstance(value, float) and not math.isfinite(value):
             return f"{value} is not a number in JSON"
@@ -206,7 +207,7 @@ def fault(options: Mapping[str, Any]) -> str | None:
     return None
 
 
-def _type_fault(key: str, value: Any) -> str:
+def _type_problem(key: str, value: Any) -> str:
     kind, type_name = TYPE_OF[key]
     if type(value) is not kind:
         return f"{key} is {json.dumps(value)}, and has to be {type_name}"
@@ -216,27 +217,27 @@ def _type_fault(key: str, value: Any) -> str:
 
 
 def entries_without_quotes(key: str, value: Any) -> list[Any]:
-    """Return the entries of a list that have to be texts and are none."""
+    """Return the entries of a list that have to be strings and are not."""
     if key == "default-address-pools" or not isinstance(value, list):  # pools are objects
         return []
     return [entry for entry in value if not isinstance(entry, str)]
 
 
-def _name_fault(key: str) -> str:
-    """Return which key somebody meant; "" for a key that a newer Engine may have."""
+def _name_problem(key: str) -> str:
+    """Return a message if an unknown key looks misspelt; "" if a newer Engine may have it."""
     if key in KEYS_OF_SEVERAL_TYPES:
         return ""
-    meant = KEY_OF_FLAG.get(key)
-    if meant is None:
-        similar_keys = _keys_with_digits_of(key)
-        meant = nearest(key, similar_keys)
-    if not meant:
+    intended_key = KEY_BY_FLAG.get(key)
+    if intended_key is None:
+        similar_keys = _keys_with_same_digits(key)
+        intended_key = nearest(key, similar_keys)
+    if not intended_key:
         return ""
-    return f"no Engine has {key}: did you mean {meant}?"
+    return f"no Engine has {key}: did you mean {intended_key}?"
 
 
-def _keys_with_digits_of(key: str) -> list[str]:
-    """Return the keys with the same digits: `bip6` is no misspelt `bip`."""
+def _keys_with_same_digits(key: str) -> list[str]:
+    """Return the keys with the same digits: `bip6` is not a misspelt `bip`."""
     digits = re.sub(r"\D", "", key)
     return [known for known in TYPE_OF if re.sub(r"\D", "", known) == digits]
 

@@ -1,8 +1,8 @@
-"""The text of a spec, before its keys are looked at: the file, its encoding and its YAML.
+"""Reads the text of a spec, and explains errors in its file, its encoding and its YAML syntax.
 
-People write specs by hand, or copy them from a web page or a word processor. What goes wrong on
-that way is found here and explained in their words: YAML's own messages name the place where its
-parser gave up, which is often a line or two below the mistake.
+People write specs by hand, or copy them from a web page or a word processor. This module finds the
+mistakes that result, and explains them in plain terms. PyYAML's own messages name the position
+where its parser gave up, which is often a line or two below the mistake.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ import yaml
 from nodeagent.errors import Problem, SpecError
 from nodeagent.machine.adapters import input_file
 
-# DigitalOcean takes no more as user-data, of which the spec is a part.
-LIMIT_BYTES = 64 * 1024
+# DigitalOcean's limit for user-data, of which the spec is a part.
+MAX_BYTES = 64 * 1024
 
-# What to say of a file that cannot be read: a message and a hint.
+# The message and the hint for a file that cannot be read.
 _UNREADABLE = {
     FileNotFoundError: ("there is no such file", "write one; nodeagent schema lists the keys"),
     IsADirectoryError: ("is a directory, not a file", ""),
@@ -30,16 +30,16 @@ _UNREADABLE = {
 def read(path: Path) -> str:
     """Return the text of a file that may be a spec; `-` is standard input.
 
-    Raises SpecError if the file cannot be read, is no text, or is too large to be a spec.
+    Raises SpecError if the file cannot be read, is not text, or is too large to be a spec.
     """
     hint = ""
     try:
-        data = input_file.read(path, LIMIT_BYTES + 1)
+        data = input_file.read(path, MAX_BYTES + 1)
         if input_file.is_blank(data):
             message = "holds only zero bytes, as a file may after a power cut"
             hint = "copy it again"
-        elif len(data) > LIMIT_BYTES:
-            message = f"is larger than {LIMIT_BYTES} bytes; a spec has a few hundred"
+        elif len(data) > MAX_BYTES:
+            message = f"is larger than {MAX_BYTES} bytes; a spec has a few hundred"
         else:
             return input_file.decode(data)
     except OSError as error:
@@ -53,10 +53,10 @@ def read(path: Path) -> str:
 
 
 class Loader(yaml.SafeLoader):
-    """YAML's safe loader with fewer surprises in values without quotes.
+    """YAML's safe loader with fewer surprises in unquoted values.
 
-    A date stays a text. So does a number that begins with a zero, which YAML 1.1 reads as octal,
-    and one of more than 18 digits.
+    A date stays a string. So does a number that begins with a zero, which YAML 1.1 reads as octal,
+    and a number of more than 18 digits.
     """
 
 
@@ -78,7 +78,7 @@ Loader.add_implicit_resolver(
 def syntax_problems(
     error: yaml.reader.ReaderError | yaml.MarkedYAMLError, text: str, file: str
 ) -> list[Problem]:
-    """Return what keeps `text` from being YAML, for an error that its parser has raised."""
+    """Return the problems that explain an error which the YAML parser raised for `text`."""
     if isinstance(error, yaml.reader.ReaderError):
         text_before = text[: error.position]
         line = text_before.count("\n") + 1
@@ -86,42 +86,42 @@ def syntax_problems(
         message = f"is not YAML: {character} is a character it does not allow"
         return [Problem(file, line, "", message)]
 
-    mark = error.problem_mark or error.context_mark
-    slips = _slips_before(text, mark.line) if mark else []
-    if slips:
-        return [Problem(file, line, "", f"is not YAML: {slip}") for line, slip in slips]
+    position = error.problem_mark or error.context_mark
+    typos = _typos_before(text, position.line) if position else []
+    if typos:
+        return [Problem(file, line, "", f"is not YAML: {typo}") for line, typo in typos]
     parts = [part for part in (error.context, error.problem) if part]
     explanation = ", ".join(parts)
     message = f"is not YAML: {explanation}"
     hint = ""
     if "'\\t'" in explanation:
         hint = "indent with spaces, not tabs"
-    line_or_none = mark.line + 1 if mark else None
+    line_or_none = position.line + 1 if position else None
     return [Problem(file, line_or_none, "", message, hint)]
 
 
-def _slips_before(text: str, last: int) -> list[tuple[int, str]]:
-    """Return the lines that the parser took for a part of the next, from 1 on, each with its slip.
+def _typos_before(text: str, error_line: int) -> list[tuple[int, str]]:
+    """Return the typos that misled the parser, each with its line number (counted from 1).
 
-    After `key:value` without a space the parser reads on, and complains where the next key has its
-    colon: on line `last`, counted from 0. The lines that misled it come right before that one.
+    After `key:value` without a space the parser reads on, and fails at the colon of the next key,
+    on line `error_line` (counted from 0). The lines that misled it come directly before that one.
     """
-    lines = text.splitlines()[: last + 1]
+    lines = text.splitlines()[: error_line + 1]
     without_comments = [re.sub(r"(^|[ \t])#.*", "", line) for line in lines]
-    slips: list[tuple[int, str]] = []
+    typos: list[tuple[int, str]] = []
     for number in range(len(lines), 0, -1):
         line = without_comments[number - 1]
-        slip = typing_slip(line)
-        if slip:
-            slips.insert(0, (number, slip))
-        elif line.strip() and number <= last:
+        typo = describe_typo(line)
+        if typo:
+            typos.insert(0, (number, typo))
+        elif line.strip() and number <= error_line:
             break
-    return slips
+    return typos
 
 
-def typing_slip(text: str) -> str:
-    """Return what was typed in place of a colon and a space, in a line or a key; "" if nothing."""
-    wrong_character = look_alike(text)
+def describe_typo(text: str) -> str:
+    """Describe a mistyped colon and space in a line or a key; "" if there is none."""
+    wrong_character = describe_lookalike(text)
     if wrong_character:
         return wrong_character
     # `://` belongs to a URL, and `::` to an IPv6 address.
@@ -131,8 +131,8 @@ def typing_slip(text: str) -> str:
     return f"a space is missing behind `{key[1]}:`"
 
 
-def look_alike(text: str) -> str:
-    """Return which character only looks like one of YAML's own, and what to type; "" if none.
+def describe_lookalike(text: str) -> str:
+    """Describe the first character that only resembles YAML syntax; "" if there is none.
 
     https://www.unicode.org/reports/tr44/#General_Category_Values has the categories.
     """

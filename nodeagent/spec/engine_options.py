@@ -1,11 +1,11 @@
-"""The Engine's options: what its owner has set, what the spec asks for, and both merged.
+"""Merges the Engine's options: those that its owner has set, and those that the spec asks for.
 
-All functions are pure: texts and data in, texts and data out. The step `engine` writes the result
-to daemon.json and keeps a `Record` of it; by that record the next merge tells our options from the
-owner's. What an Engine refuses to have is in `engine_limits`.
+All functions are pure. The step `engine` writes the result to daemon.json and keeps an
+`EngineOptionsRecord` of it, by which the next merge distinguishes our options from the owner's.
+`daemon_json_rules.py` has the options that an Engine refuses.
 
-Merging and comparing work on a flat mapping, in which each of `log-opts` is an option by itself,
-named `log-opts max-size`: the owner may have set one of them and left the others to us.
+Merging and comparing work on a flat mapping, in which each entry of `log-opts` is an option of its
+own, such as `log-opts max-size`: the owner may have set one of them and left the others to us.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ import json
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from nodeagent import paths
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.dockerd_flags import version_of
 from nodeagent.machine.model import Word
-from nodeagent.spec.daemon_json_schema import KEY_OF_FLAG
+from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
 from nodeagent.spec.spec import Engine, Log
 
 Options = dict[str, Any]  # by their keys in daemon.json
-FlagValues = Mapping[str, Sequence[str]]  # the same, as flags: all values that are given
-Command = Sequence[Word]  # that of the Engine's unit
+FlagValues = Mapping[str, Sequence[str]]  # likewise, with every value that a flag is given
+Command = Sequence[Word]  # the command line in the Engine's unit
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
@@ -43,35 +43,36 @@ SHORT_FLAGS = {
     "s": "storage-driver",
     "l": "log-level",
     "g": "data-root",
-    "graph": "data-root",  # its name until 17.05, which Engines before 23.0 still take
+    "graph": "data-root",  # its name until 17.05, which Engines before 23.0 still accept
 }
 
-# What a running Engine takes over on SIGHUP, among the options that GET /info shows afterwards
-# (moby daemon/reload.go, 20.10 to 28.5).
+# The options that a running Engine reloads on SIGHUP and that GET /info shows afterwards (moby
+# daemon/reload.go, 20.10 to 28.5).
 RELOADABLE = frozenset(("labels", "debug", "registry-mirrors"))
 
-# From the first version to before the second, containers that are started after a SIGHUP have no
-# DNS servers, and GET /info does not show it (moby daemon/reload.go, mended in 29.3.0).
-LOSES_DNS_IN_RELOAD = ((29, 0), (29, 3))
+# From the first version up to, but not including, the second, containers that are started after a
+# SIGHUP have no DNS servers, and GET /info does not show it (moby daemon/reload.go, fixed in
+# 29.3.0).
+VERSIONS_LOSING_DNS_ON_RELOAD = ((29, 0), (29, 3))
 
-# An Engine that ends with these words has not come to its options (moby daemon/daemon.go,
-# `NewDaemon`, and cmd/dockerd/daemon_unix.go, `initContainerd`).
-NO_CONTAINERD = re.compile(r"failed to dial \S*containerd|failed to start containerd")
+# An Engine that exits with this error has failed before it got to its options (moby
+# daemon/daemon.go, `NewDaemon`, and cmd/dockerd/daemon_unix.go, `initContainerd`).
+CONTAINERD_ERROR = re.compile(r"failed to dial \S*containerd|failed to start containerd")
 
 # The Engine of a classic Swarm keeps its networks in Consul. SIGHUP gives it this store if it has
 # none yet, and breaks an Engine that has one (moby libnetwork/controller.go,
 # `ReloadConfiguration`).
 STORE = ("cluster-store", "cluster-advertise")
-# The local agent: the Engine takes one address only.
+# The local Consul agent: the Engine accepts only one address.
 STORE_URL = f"consul://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
 CLASSIC_BEFORE = (23, 0)  # moby v23.0.0 cmd/dockerd/daemon.go: no store outside the Engine
 
-# Without these the Engine is in no classic Swarm, or its port is open to anybody.
+# Without these the Engine cannot be in a classic Swarm, or its port is open to anybody.
 REQUIRED_IN_CLASSIC = frozenset((*STORE, "tlsverify", "tlscacert", "tlscert", "tlskey"))
 
 # Options whose values messages may show: they go to the journal and to Consul. Any other may be a
 # secret; proxies, for one, are given with passwords.
-SHOWN = frozenset(
+SAFE_TO_SHOW = frozenset(
     (
         "log-driver",
         "log-opts",
@@ -90,75 +91,70 @@ SHOWN = frozenset(
     )
 )
 
-MAX_QUOTED = 60  # characters of a name or a value, in a sentence
+MAX_QUOTED_LENGTH = 60  # characters of a name or a value that a message quotes
 _LOG_OPT = "log-opts "  # what the flat name of each of `log-opts` begins with
-# The MTU of the network below an overlay. It is an option by itself, too, wherever it stands.
+# The MTU of the network underneath an overlay. The flat mapping makes it an option of its own, too.
 DRIVER_MTU = "com.docker.network.driver.mtu"
 _NETWORK_OPTS = "default-network-opts"
 OVERLAY_MTU = f"{_NETWORK_OPTS} overlay {DRIVER_MTU}"
 
 
 @dataclass(frozen=True)
-class Flag:
+class DockerdFlag:
     """An option that the Engine's unit gives on the command line."""
 
     values: tuple[str, ...]  # one for each time that it is given
-    place: str  # the file in which it stands: a unit, or one with the unit's environment
+    place: str  # the file that sets it: a unit file, or an environment file
 
 
-Flags = Mapping[str, Flag]  # by their keys in daemon.json
+Flags = Mapping[str, DockerdFlag]  # by their keys in daemon.json
 
 
 @dataclass(frozen=True)
 class Record:
-    """What this program did to daemon.json, kept on disk in `paths.ENGINE_RECORD`.
+    """What this program did to daemon.json, stored in `paths.ENGINE_RECORD`.
 
-    A new file is on trial until the Engine has been seen to run with it; the module `engine_trial`
-    says how that goes. All options in here are flat.
+    A new file is unconfirmed until the Engine has been seen to run with it; see
+    `steps/engine/config_rollback.py`. All options in this record are flat.
     """
 
-    options: Options = field(default_factory=dict)  # ours in the newest file that was written
-    before: Options = field(default_factory=dict)  # ours in the file before that
-    kept: Options = field(default_factory=dict)  # ours in `good`
-    good: str | None = None  # the text that the Engine ran with before the trial; None: no file
-    trial: str = ""  # the digest of the file on trial
-    attempt: str = ""  # the digest of old file, new file and Engine: the same is not tried twice
-    fault: str = ""  # why the file on trial is to be taken back
-    refused: str = ""  # the digest of the last attempt that failed
-    words: str = ""  # what the Engine said when it failed
-    is_open: bool = False  # the Engine does not run with `good` either: the attempt may be right
-    since: float = 0.0  # when the options in use were first seen to work, in s since 1970
+    # Our options in the newest file that was written, and in the file before that.
+    options: Options = field(default_factory=dict)
+    before: Annotated[Options, records.Key("before")] = field(default_factory=dict)
+    # Our options in the last known good file, and its text (None: there was no file).
+    kept: Annotated[Options, records.Key("kept")] = field(default_factory=dict)
+    good: Annotated[str | None, records.Key("good")] = None
+    # The digest of the file that the Engine has not been seen to run with yet.
+    trial: Annotated[str, records.Key("trial")] = ""
+    # The digest of the old file, the new file and the Engine, so that nothing is tried twice.
+    attempt: str = ""
+    # Why the unconfirmed file is to be rolled back.
+    fault: Annotated[str, records.Key("fault")] = ""
+    # The digest of the last attempt that failed, and the Engine's error text for it.
+    refused: Annotated[str, records.Key("refused")] = ""
+    words: Annotated[str, records.Key("words")] = ""
+    # The Engine does not run with the good file either, so the attempt may not be the cause.
+    is_open: Annotated[bool, records.Key("is_open")] = False
+    # When the options in use were first seen to work, in s since 1970.
+    since: Annotated[float, records.Key("since")] = 0.0
 
     @classmethod
     def parse(cls, text: str | None) -> Record:
         """Return the record that `dump` wrote, an empty one for None; raises ValueError."""
-        try:
-            stored = json_text.parse("{}" if text is None else text)
-            known = {}
-            for name, value in stored.items():
-                if name in _RECORD_FIELDS:
-                    known[name] = value
-            record = cls(**known)
-        except (TypeError, AttributeError) as error:
-            raise ValueError(str(error)) from error
-        for options in (record.options, record.before, record.kept):
-            if not isinstance(options, dict):
-                type_name = type(options).__name__
-                raise ValueError(f"'{type_name}' object is not a mapping")
-        return record
+        return cls() if text is None else records.load(cls, text)
 
     def dump(self) -> str:
         """Return the text that `parse` reads."""
-        return json.dumps(asdict(self), indent=1) + "\n"
+        return json.dumps(records.to_json(self), indent=1) + "\n"
 
     def without_trial(self) -> Record:
-        """Return the record once no file is on trial any more."""
+        """Return the record with no unconfirmed file."""
         return replace(self, trial="", attempt="")
 
     @property
     def blames_options(self) -> bool:
-        """Whether the options of the refused attempt were what the Engine did not run with."""
-        has_other_cause = self.is_open or NO_CONTAINERD.search(self.words)
+        """Whether the last attempt failed because of its options, and not for another reason."""
+        has_other_cause = self.is_open or CONTAINERD_ERROR.search(self.words)
         return bool(self.refused) and not has_other_cause
 
     def is_ours(self, key: str, value: Any) -> bool:
@@ -168,11 +164,8 @@ class Record:
         return is_in_newest or is_in_earlier
 
 
-_RECORD_FIELDS = Record.__dataclass_fields__
-
-
 def digest(*texts: str | None) -> str:
-    """Return what tells texts apart; None, for a file that is not there, differs from ""."""
+    """Return a short hash of the texts; None, for a missing file, hashes differently from ""."""
     encoded = json.dumps(texts).encode()
     return hashlib.sha256(encoded).hexdigest()[:16]
 
@@ -182,11 +175,11 @@ def digest(*texts: str | None) -> str:
 
 def parse(text: str | None) -> Options:
     """Return the file's options, {} without a file; raises ValueError with what is wrong."""
-    text = (text or "").removeprefix("\ufeff")  # newer Engines take a byte-order mark as well
+    text = (text or "").removeprefix("\ufeff")  # newer Engines accept a byte-order mark, too
     if not text.strip():
         return {}
     try:
-        options = json_text.parse(text, _object_without_repetition)
+        options = json_text.parse(text, _object_without_duplicates)
     except json.JSONDecodeError as error:
         raise ValueError(f"line {error.lineno}: {error.msg}") from None
     if not isinstance(options, dict):
@@ -196,23 +189,23 @@ def parse(text: str | None) -> Options:
         raise ValueError("its log-opts are not a JSON object")
     for name, value in log_opts.items():
         if not isinstance(value, str):
-            found = _beginning(json.dumps(value))
-            raise ValueError(f"log-opts {_beginning(name)} is {found}, which needs quotes")
+            found = _shorten(json.dumps(value))
+            raise ValueError(f"log-opts {_shorten(name)} is {found}, which needs quotes")
     return options
 
 
-def _object_without_repetition(pairs: list[tuple[str, Any]]) -> Options:
-    """Refuse a name that is given twice: the Engine takes the last, or for some options both."""
+def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> Options:
+    """Reject a repeated name: the Engine uses the last value, or for some options both."""
     options = dict(pairs)
     if len(options) < len(pairs):
         [(repeated, _)] = Counter(name for name, _ in pairs).most_common(1)
-        raise ValueError(f"{_beginning(repeated)} is given twice")
+        raise ValueError(f"{_shorten(repeated)} is given twice")
     return options
 
 
-def _beginning(text: str) -> str:
-    """Return as much of a name or a value as a sentence can quote."""
-    return text if len(text) <= MAX_QUOTED else f"{text[:MAX_QUOTED]}…"
+def _shorten(text: str) -> str:
+    """Shorten a name or a value so that a message can quote it."""
+    return text if len(text) <= MAX_QUOTED_LENGTH else f"{text[:MAX_QUOTED_LENGTH]}…"
 
 
 def dump(options: Options) -> str:
@@ -222,7 +215,7 @@ def dump(options: Options) -> str:
 
 def flags(command: Command) -> Flags:
     """Return the options on a command line of dockerd, under their names in daemon.json."""
-    flags: dict[str, Flag] = {}
+    flags: dict[str, DockerdFlag] = {}
     for position, word in enumerate(command):
         match = re.match(r"--?([A-Za-z][A-Za-z0-9-]*)(?:=(.*))?$", word.text)
         if match is None:
@@ -230,11 +223,11 @@ def flags(command: Command) -> Flags:
         name, value = match.groups()
         if value is None:
             value = _value_after(command, position)
-        key = KEY_OF_FLAG.get(name, name)
+        key = KEY_BY_FLAG.get(name, name)
         if name in SHORT_FLAGS:
             key = SHORT_FLAGS[name]
         earlier = flags[key].values if key in flags else ()
-        flags[key] = Flag((*earlier, value), word.place)
+        flags[key] = DockerdFlag((*earlier, value), word.place)
     return flags
 
 
@@ -247,7 +240,7 @@ def _value_after(command: Command, position: int) -> str:
 
 
 def flag_values(flags: Flags) -> FlagValues:
-    """Return the values alone, as the functions of `engine_limits` take them."""
+    """Return the values alone, as the functions of `daemon_json_rules.py` take them."""
     return {key: flag.values for key, flag in flags.items()}
 
 
@@ -256,7 +249,7 @@ def data_root(text: str | None, command: Command) -> Path:
     flag = flags(command).get("data-root")
     if flag is not None:
         return Path(flag.values[-1])
-    with contextlib.suppress(ValueError):  # the step `engine` says what is wrong with the file
+    with contextlib.suppress(ValueError):  # the step `engine` reports a damaged file
         options = parse(text)
         root = options.get("data-root") or options.get("graph")
         if isinstance(root, str) and root.startswith("/"):
@@ -265,7 +258,7 @@ def data_root(text: str | None, command: Command) -> Path:
 
 
 def names_store(text: str | None) -> bool:
-    """Whether daemon.json gives the Engine a store outside it, even if it cannot be parsed."""
+    """Whether daemon.json sets `cluster-store`; this works even if it cannot be parsed."""
     return "cluster-store" in (text or "")
 
 
@@ -273,7 +266,7 @@ def names_store(text: str | None) -> bool:
 
 
 def flat(options: Mapping[str, Any]) -> Options:
-    """Return the options with each of `log-opts` as an option by itself."""
+    """Return the options with each entry of `log-opts`, and the overlay MTU, as separate keys."""
     flattened = dict(options)
     log_opts = flattened.pop("log-opts", {})
     for name, value in log_opts.items():
@@ -296,7 +289,7 @@ def log_opts(flattened: Options) -> Options:
     }
 
 
-def _unflat(flattened: Options, old_file: Options) -> Options:
+def _unflatten(flattened: Options, old_file: Options) -> Options:
     """Return flat options as daemon.json has them, in the order of the old file."""
     options = {}
     for key, value in flattened.items():
@@ -307,7 +300,7 @@ def _unflat(flattened: Options, old_file: Options) -> Options:
         options["log-opts"] = opts
     if OVERLAY_MTU in options:
         mtu = {DRIVER_MTU: options.pop(OVERLAY_MTU)}
-        with contextlib.suppress(TypeError, AttributeError):  # the Engine says what is wrong there
+        with contextlib.suppress(TypeError, AttributeError):  # the Engine reports a malformed value
             drivers = options.get(_NETWORK_OPTS) or {}
             options[_NETWORK_OPTS] = {
                 **drivers,
@@ -321,7 +314,7 @@ def _unflat(flattened: Options, old_file: Options) -> Options:
     return in_old_order | options
 
 
-def _option_of(flat_key: str) -> str:
+def _top_level_key(flat_key: str) -> str:
     """Return the name in daemon.json: `log-opts` for `log-opts max-size`."""
     return flat_key.split()[0]
 
@@ -330,10 +323,11 @@ def _option_of(flat_key: str) -> str:
 
 
 def classic(address: str, *, has_store: bool) -> Options:
-    """Return what an Engine in a classic Swarm is to have; the store only once there is one.
+    """Return the options for an Engine in a classic Swarm; the cluster store only if it is ready.
 
-    TLS is for its port, which systemd opens for it and the file could not name: docker.service says
-    `-H fd://`, and an Engine takes `hosts` from one place.
+    The TLS options are for the Engine's TCP port, which systemd opens for it. daemon.json cannot
+    name that port: docker.service passes `-H fd://`, and an Engine accepts `hosts` from only one
+    source.
     """
     options: Options = {
         "live-restore": True,
@@ -349,94 +343,97 @@ def classic(address: str, *, has_store: bool) -> Options:
 
 
 @dataclass(frozen=True)
-class Merged:
-    """What daemon.json is to hold; or a contradiction between the owner's options and the spec."""
+class MergeResult:
+    """The new content of daemon.json, or a conflict between the owner's options and the spec."""
 
     options: Options
-    conflict: str = ""  # a sentence that names both places; "" if there is none
+    conflict: str = ""  # a message that names both sources; "" if there is no conflict
     fix: str = ""
-    conflicting_key: str = ""  # of the option that the owner has set otherwise
+    conflicting_key: str = ""  # the option that the owner has set differently
 
 
 @dataclass(frozen=True)
-class _Target:
-    """What an option is to be, before the owner's own options are looked at."""
+class _Desired:
+    """The desired value of an option, before the owner's options are considered."""
 
     value: Any
-    is_required: bool  # else the owner's value stays, in the file or on the command line
+    is_required: bool  # if not, the owner's value wins, from the file or the command line
 
 
-_Targets = dict[str, _Target]  # by their flat names
+_DesiredOptions = dict[str, _Desired]  # by their flat names
 
 
-def _targets(options: Options, *, is_required: bool) -> _Targets:
-    return {key: _Target(value, is_required) for key, value in options.items()}
+def _as_desired(options: Options, *, is_required: bool) -> _DesiredOptions:
+    return {key: _Desired(value, is_required) for key, value in options.items()}
 
 
 def merge(
-    asked: Engine,
-    servers: Sequence[str],
+    engine_spec: Engine,
+    dns_servers: Sequence[str],
     present: Options,
     record: Record,
     flags: Flags,
     classic: Options,
     mtu: int | None = None,
-) -> Merged:
-    """Merge three ways: what the spec asks, what daemon.json holds, what of that is ours.
+) -> MergeResult:
+    """Three-way merge of the spec, the present daemon.json, and the record of what is ours in it.
 
-    What the spec names must come true, or the contradiction is reported; so must the store and TLS
-    of a classic Swarm. What is left to us (log rotation, DNS servers, MTU) gives way to the
-    owner's, in the file or on the command line.
+    An option that the spec names is required, and a conflict with the owner's value is reported.
+    The same goes for the cluster store and TLS of a classic Swarm. Our defaults (log rotation, DNS
+    servers, MTU) yield to the owner's values, in the file or on the command line.
 
-    `servers` are those that containers are to ask for names. `classic` is what the function of that
-    name returns; {} for a node in a native Swarm. `mtu` is for overlay networks, if they need one.
+    `dns_servers` are the DNS servers for containers. `classic` is the result of
+    `classic_swarm_options`, or {} for a node in a native Swarm. `mtu` is for overlay networks, if
+    they need one.
     """
     flat_file = flat(present)
-    flat_spec = flat(asked.options or {})
-    targets = _log_targets(asked, flat_file, record, flags)
-    if servers:
-        dns = _dns_target(servers, flat_file, record)
-        targets["dns"] = _Target(dns, is_required=False)
+    flat_spec = flat(engine_spec.options or {})
+    desired_options = _desired_log_options(engine_spec, flat_file, record, flags)
+    if dns_servers:
+        dns = _desired_dns_servers(dns_servers, flat_file, record)
+        desired_options["dns"] = _Desired(dns, is_required=False)
     if mtu is not None:
-        targets[OVERLAY_MTU] = _Target(str(mtu), is_required=False)
+        desired_options[OVERLAY_MTU] = _Desired(str(mtu), is_required=False)
     for key, value in classic.items():
-        targets[key] = _Target(value, is_required=key in REQUIRED_IN_CLASSIC)
+        desired_options[key] = _Desired(value, is_required=key in REQUIRED_IN_CLASSIC)
     for key, value in flat_spec.items():
         if classic.get(key, value) != value:  # its port would be open to anybody, or to nobody
-            return Merged(
+            return MergeResult(
                 {},
                 f"{paths.SPEC} gives {key}, which the Engine of a classic Swarm has from nodeagent",
                 f"take {key} out of engine.options in {paths.SPEC}",
             )
-    targets |= _targets(flat_spec, is_required=True)
+    desired_options |= _as_desired(flat_spec, is_required=True)
 
-    owners = _without_ours(flat_file, record)
-    max_file = owners.get(f"{_LOG_OPT}max-file")
-    if asked.log is None and max_file in ("0", "1"):
-        targets.pop(f"{_LOG_OPT}compress", None)  # the Engine cannot compress its only file
+    owners_options = _without_ours(flat_file, record)
+    max_file = owners_options.get(f"{_LOG_OPT}max-file")
+    if engine_spec.log is None and max_file in ("0", "1"):
+        desired_options.pop(f"{_LOG_OPT}compress", None)  # the Engine cannot compress its only file
     ours = {}
-    for key, target in targets.items():
-        flag = flags.get(_option_of(key))
-        conflict = _conflict_with_owner(key, target, owners, flag)
+    for key, desired in desired_options.items():
+        flag = flags.get(_top_level_key(key))
+        conflict = _conflict_with_owner(key, desired, owners_options, flag)
         if conflict is not None:
             return conflict
         if flag is None:
-            ours[key] = target.value
-    options = _unflat({**ours, **owners}, present)
-    return Merged(options)
+            ours[key] = desired.value
+    options = _unflatten({**ours, **owners_options}, present)
+    return MergeResult(options)
 
 
-def _log_targets(asked: Engine, flat_file: Options, record: Record, flags: Flags) -> _Targets:
-    """Return log rotation as the spec has it; else ours, unless the owner chose a driver."""
-    if asked.log is not None:
-        return _targets(_log_options(asked.log), is_required=True)
+def _desired_log_options(
+    engine_spec: Engine, flat_file: Options, record: Record, flags: Flags
+) -> _DesiredOptions:
+    """Return the spec's log options; without any, our defaults, unless the owner has set some."""
+    if engine_spec.log is not None:
+        return _as_desired(_log_options(engine_spec.log), is_required=True)
     if "log-driver" in flags or "log-opts" in flags:
         return {}
     driver = flat_file.get("log-driver")
     if driver is not None and not record.is_ours("log-driver", driver):
         return {}
     default = _log_options(Log())
-    return _targets(default, is_required=False)
+    return _as_desired(default, is_required=False)
 
 
 def _log_options(log: Log) -> Options:
@@ -448,45 +445,47 @@ def _log_options(log: Log) -> Options:
     }
 
 
-def _dns_target(servers: Sequence[str], flat_file: Options, record: Record) -> list[str]:
+def _desired_dns_servers(
+    dns_servers: Sequence[str], flat_file: Options, record: Record
+) -> list[str]:
     """Return the servers, in the order of the file if they are the same.
 
-    Some DHCP servers name them in another order each time, which is worth no restart.
+    Some DHCP servers list them in a different order each time, which is not worth a restart.
     """
     old = flat_file.get("dns", [])
-    if record.is_ours("dns", old) and sorted(old) == sorted(servers):
+    if record.is_ours("dns", old) and sorted(old) == sorted(dns_servers):
         return list(old)
-    return list(servers)
+    return list(dns_servers)
 
 
 def _conflict_with_owner(
-    key: str, target: _Target, owners: Options, flag: Flag | None
-) -> Merged | None:
-    """Return the contradiction, if the owner has set an option otherwise than it has to be."""
-    if not target.is_required:
+    key: str, desired: _Desired, owners_options: Options, flag: DockerdFlag | None
+) -> MergeResult | None:
+    """Return the conflict if the owner has set a required option to a different value."""
+    if not desired.is_required:
         return None
     if flag is not None:
-        if _gives(flag, key, target.value):
+        if _flag_sets_value(flag, key, desired.value):
             return None
-        owners_setting = f"--{_option_of(key)}={','.join(flag.values)} in {flag.place}"
-        return _conflict(key, owners_setting, target.value, flag.place)
-    if key not in owners or owners[key] == target.value:
+        owners_setting = f"--{_top_level_key(key)}={','.join(flag.values)} in {flag.place}"
+        return _conflict(key, owners_setting, desired.value, flag.place)
+    if key not in owners_options or owners_options[key] == desired.value:
         return None
-    owners_setting = f"{json.dumps(owners[key])} in {paths.DAEMON_JSON}"
-    return _conflict(key, owners_setting, target.value, str(paths.DAEMON_JSON))
+    owners_setting = f"{json.dumps(owners_options[key])} in {paths.DAEMON_JSON}"
+    return _conflict(key, owners_setting, desired.value, str(paths.DAEMON_JSON))
 
 
-def _conflict(key: str, owners_setting: str, value: Any, place: str) -> Merged:
-    fix = f"remove one of the two, in {place} or {paths.SPEC}"
+def _conflict(key: str, owners_setting: str, value: Any, source_file: str) -> MergeResult:
+    fix = f"remove one of the two, in {source_file} or {paths.SPEC}"
     is_number = isinstance(value, (bool, int, float))
-    if _option_of(key) in SHOWN or is_number:
-        both = f"{key} is {owners_setting} and {json.dumps(value)} by {paths.SPEC}"
+    if _top_level_key(key) in SAFE_TO_SHOW or is_number:
+        message = f"{key} is {owners_setting} and {json.dumps(value)} by {paths.SPEC}"
     else:
-        both = f"{key} is one thing in {place} and another by {paths.SPEC}"
-    return Merged({}, both, fix, conflicting_key=key)
+        message = f"{key} is one thing in {source_file} and another by {paths.SPEC}"
+    return MergeResult({}, message, fix, conflicting_key=key)
 
 
-def _gives(flag: Flag, key: str, value: Any) -> bool:
+def _flag_sets_value(flag: DockerdFlag, key: str, value: Any) -> bool:
     """Whether a flag gives an option this value."""
     if key.startswith(_LOG_OPT):
         return f"{key.removeprefix(_LOG_OPT)}={value}" in flag.values
@@ -502,7 +501,7 @@ def _gives(flag: Flag, key: str, value: Any) -> bool:
 
 
 def ours(options: Options, old_file: Options, record: Record) -> Options:
-    """Return which options of a new file are ours, flat, by the file that it replaces."""
+    """Return our options in a new file, flat: those that differ from the old file, or were ours."""
     old = flat(old_file)
     ours = {}
     for key, value in flat(options).items():
@@ -514,22 +513,22 @@ def ours(options: Options, old_file: Options, record: Record) -> Options:
 
 def owners_alone(present: Options, record: Record) -> Options:
     """Return what daemon.json holds without our options."""
-    owners = _without_ours(flat(present), record)
-    return _unflat(owners, present)
+    owners_options = _without_ours(flat(present), record)
+    return _unflatten(owners_options, present)
 
 
 def _without_ours(flattened: Options, record: Record) -> Options:
-    owners = {}
+    owners_options = {}
     for key, value in flattened.items():
         if not record.is_ours(key, value):
-            owners[key] = value
-    return owners
+            owners_options[key] = value
+    return owners_options
 
 
 def plain(value: Any) -> Any:
-    """Return a value in a form in which that of daemon.json and that of GET /info are equal.
+    """Return a value in a form in which daemon.json and GET /info can be compared.
 
-    The Engine shows lists in any order, and puts a slash behind the address of a mirror.
+    The Engine reports lists in any order, and appends a slash to the URL of a mirror.
     """
     if isinstance(value, list):
         entries = [json.dumps(plain(entry), sort_keys=True) for entry in value]
@@ -540,20 +539,20 @@ def plain(value: Any) -> Any:
 
 
 def is_same(one_file: Options, other_file: Options) -> bool:
-    """Whether two files say the same: no `log-opts` and empty ones do."""
+    """Whether two files have the same options; empty `log-opts` count as none."""
     return flat(one_file) == flat(other_file)
 
 
 def loses_dns_in_reload(build: str) -> bool:
-    """Whether a SIGHUP takes the DNS servers from containers that this Engine starts later."""
-    first, mended = LOSES_DNS_IN_RELOAD
-    return first <= version_of(build) < mended
+    """Whether a SIGHUP leaves the containers that this Engine starts later without DNS servers."""
+    first, fixed = VERSIONS_LOSING_DNS_ON_RELOAD
+    return first <= version_of(build) < fixed
 
 
 def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> bool:
     """Whether a running Engine can go from one file to the other without a restart.
 
-    `has_store`: it keeps its networks in Consul already, and cannot take another store.
+    `has_store`: it already stores its networks in Consul, and cannot switch to another store.
     """
     old = flat(old_file)
     new = flat(new_file)
@@ -564,4 +563,4 @@ def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> b
     reloadable = set(RELOADABLE)
     if not has_store and old.keys().isdisjoint(STORE):
         reloadable |= set(STORE)
-    return changed <= reloadable & new.keys()  # SIGHUP leaves what was taken out as it was
+    return changed <= reloadable & new.keys()  # SIGHUP does not reset a removed option

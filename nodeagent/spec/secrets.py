@@ -1,15 +1,16 @@
-"""The cluster's secrets: what is in `secrets.json`, and what derives from it.
+"""The cluster's secrets: the content of `secrets.json`, and the keys that are derived from it.
 
-A server's file holds the cluster key, a worker's only what it needs of that to be a member. All
-that the nodes share derives from seeds of 32 bytes, one for each purpose (`PURPOSES`). Before
-anything is rotated, the cluster key is the seed of all three. While one is rotated it has two
-seeds: the first is in use, the other is accepted as well, already or still.
+A server's file holds the cluster key. A worker's file holds only the derived keys that it needs to
+be a member. All keys that the nodes share are derived from seeds of 32 bytes, one for each purpose
+(`PURPOSES`). Until a purpose is first rotated, its seed is the cluster key. During a rotation the
+purpose has two seeds: the first is in use, and the second (the next or the previous one) is
+accepted too.
 
-What derives from a seed must stay the same in every later version, or the nodes of a running
-cluster would no longer understand each other. tests/unit/machine/test_pki.py holds the values.
+The derivations must stay the same in every later version, or the nodes of a running cluster could
+no longer communicate. tests/unit/machine/test_pki.py pins the values.
 
-The last part reads `secrets.json`. People copy that file by hand, so it says exactly what is wrong,
-but never shows a value.
+The last part of this module reads `secrets.json`. People copy that file by hand, so its errors say
+exactly what is wrong, but never show a value.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Problem, Secret, SpecError
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 from nodeagent.machine.adapters.input_file import STANDARD_INPUT, decode, is_blank, name_of, read
 from nodeagent.machine.model import Certificate, JsonObject
 from nodeagent.machine.protocols import Files, Pki
@@ -36,25 +37,25 @@ from nodeagent.spec.spec import Cluster, Role
 
 Purpose = Literal["gossip", "tokens", "ca"]
 PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
-# Of the certificate that an Engine's port shows. Another one costs a restart of the Engine.
+# The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
 ENGINE_LIFETIME_S = 365 * 86400
-# As long as the CA's: the workers' certificate only tells members from strangers.
-WORKER_LIFETIME_S = 20 * 365 * 86400.0
+# As long as the CA's lifetime: the workers' certificate only proves membership of the cluster.
+WORKER_CERTIFICATE_LIFETIME_S = 20 * 365 * 86400.0
 
-# Of each purpose the seed in use and, during a rotation, the other one that is accepted.
+# For each purpose, the seed in use and, during a rotation, the other one that is accepted.
 SeedsByPurpose = Mapping[str, tuple[Secret, ...]]
 
 
 @dataclass(frozen=True)
 class ServerSecrets:
-    """What a server has: everything."""
+    """A server's secrets, from which all other keys can be derived."""
 
     cluster_key: Secret
     authorities: tuple[str, ...]  # CA certificates in PEM, in the order of the CA's seeds
-    rotated: SeedsByPurpose  # where they are not the cluster key
+    rotated: SeedsByPurpose  # only for purposes whose seed is no longer the cluster key
     serial: int = 0  # grows with each step of a rotation
     rotating: str = ""  # the purpose that has two seeds
-    phase: str = ""  # of its rotation: spread (the second is the new one) | switched
+    phase: str = ""  # of that rotation: spread (the second seed is the new one) | switched
 
     def seeds(self, purpose: Purpose) -> tuple[Secret, ...]:
         """Return the seed in use and, during a rotation, the other one that is accepted."""
@@ -65,14 +66,14 @@ class ServerSecrets:
 
 @dataclass(frozen=True)
 class WorkerSecrets:
-    """What a worker has: enough to be a member, nothing to make other members or rules with."""
+    """A worker's secrets: enough to be a member, but not to admit members or to change ACLs."""
 
     gossip_key: Secret
     authorities: tuple[str, ...]
-    certificate: Secret  # a client's, with its key; the same on all workers
-    enrolment: Secret  # the token with which a new worker asks for one of its own
-    generation: str  # of the tokens: a new one asks for new tokens
-    serial: int = 0  # of the servers' secrets from which these are
+    certificate: Secret  # a client certificate with its key; the same on all workers
+    enrolment: Secret  # the token with which a new worker requests one of its own
+    generation: str  # of the tokens; when it changes, the worker requests a new token
+    serial: int = 0  # of the servers' secrets from which these were derived
 
 
 Secrets = ServerSecrets | WorkerSecrets
@@ -88,14 +89,14 @@ def new(pki: Pki, now: float) -> ServerSecrets:
 def for_workers(server: ServerSecrets, cluster: Cluster, pki: Pki, now: float) -> WorkerSecrets:
     """Return what workers of the same cluster get, with a new certificate."""
     server_keys = keys(server, pki)
-    # Nobody compares it, but it must be a name also where each machine has its own datacenter.
+    # Nothing checks this name, but it must be valid even if the datacenter is `metadata:region`.
     datacenter = cluster.datacenter.rpartition(":")[2]
     names = (f"worker.{datacenter}.{cluster.domain}",)
     certificate = pki.issue(
         server.seeds("ca")[0],
         server.authorities[0],
         names=names,
-        lifetime_s=WORKER_LIFETIME_S,
+        lifetime_s=WORKER_CERTIFICATE_LIFETIME_S,
         now=now,
     )
     return WorkerSecrets(
@@ -108,16 +109,16 @@ def for_workers(server: ServerSecrets, cluster: Cluster, pki: Pki, now: float) -
     )
 
 
-# -- what derives from the seeds
+# -- keys derived from the seeds
 
 
 def gossip_key(pki: Pki, seed: Secret) -> Secret:
     """Return the key with which Consul encrypts gossip: 32 bytes in base64."""
-    return _in_base64(pki.derive(seed, "gossip"))
+    return _as_base64(pki.derive(seed, "gossip"))
 
 
 def token(pki: Pki, seed: Secret, kind: str) -> Secret:
-    """Return a token for Consul in the form of a UUID; `kind` keeps several of one seed apart."""
+    """Return a token for Consul in the form of a UUID; each `kind` gives a different one."""
     return _as_uuid(pki.derive(seed, kind, 16))
 
 
@@ -128,16 +129,16 @@ def generation(pki: Pki, seed: Secret) -> str:
 
 @dataclass(frozen=True)
 class Keys:
-    """What derives from a node's secrets."""
+    """The keys that are derived from a node's secrets."""
 
     gossip: tuple[Secret, ...]  # all that are accepted; the first is in use
     enrolment: Secret
     generation: str
-    server_token: Secret | None = None  # a server's, with which it may do everything in Consul
+    server_token: Secret | None = None  # only on servers; it has all permissions in Consul
 
 
 def keys(secrets: Secrets, pki: Pki) -> Keys:
-    """Derive what this node uses.
+    """Derive the keys that this node uses.
 
     New workers enrol with the newest generation of tokens from the start of a rotation on. Servers
     change to their new token only in the phase `switched`, because Consul must know it first.
@@ -179,64 +180,63 @@ def unseal(server: ServerSecrets, sealed: str, pki: Pki) -> Secret | None:
 
 @dataclass(frozen=True)
 class NodeTokens:
-    """What a node makes for itself: tokens that no other has."""
+    """The tokens that a node generates for itself, and that no other node has."""
 
     recovery: Secret  # for the local agent's own API; the one that works without a leader
-    tokens: Mapping[str, Secret]  # a worker's in Consul, by generation
-    in_use: str = ""  # the generation of the one that servers have admitted
+    tokens: Mapping[str, Secret]  # a worker's Consul tokens, by generation
+    in_use: str = ""  # the generation of the token that the servers have admitted
 
     @classmethod
     def parse(cls, text: str) -> NodeTokens:
-        """Raises ValueError, TypeError, AttributeError or KeyError for any other text."""
-        data = json_text.parse(text)
-        tokens = {}
-        for generation, value in data["tokens"].items():
-            tokens[generation] = Secret(str(value))
-        in_use = data["in_use"]
-        if in_use not in ("", *tokens):
+        """Return the tokens that `dump` wrote; raises ValueError for any other text."""
+        stored = records.load(_StoredNodeTokens, text)
+        if stored.in_use not in ("", *stored.tokens):
             raise ValueError("in_use")
-        recovery = Secret(str(data["recovery"]))
-        return cls(recovery, tokens, in_use)
+        tokens = {generation: Secret(token) for generation, token in stored.tokens.items()}
+        return cls(Secret(stored.recovery), tokens, stored.in_use)
 
     def dump(self) -> Secret:
         """Return the text that `parse` reads."""
-        tokens = {}
-        for generation, token in self.tokens.items():
-            tokens[generation] = token.reveal()
-        data = {
-            "recovery": self.recovery.reveal(),
-            "tokens": tokens,
-            "in_use": self.in_use,
-        }
-        return Secret(json.dumps(data) + "\n")
+        tokens = {generation: token.reveal() for generation, token in self.tokens.items()}
+        stored = _StoredNodeTokens(self.recovery.reveal(), tokens, self.in_use)
+        return Secret(records.dump(stored) + "\n")
 
 
-def node_token(made_up: Secret, node: str) -> Secret:
-    """Return a worker's token in Consul, from the one that it made up and its name.
+@dataclass(frozen=True, repr=False)
+class _StoredNodeTokens:
+    """`NodeTokens` as its file has them, in plain text."""
 
-    So a copy of its disk has another token as soon as it has another host name.
+    recovery: str
+    tokens: Mapping[str, str]
+    in_use: str
+
+
+def node_token(generated_token: Secret, node: str) -> Secret:
+    """Return a worker's Consul token, derived from the token that it generated and from its name.
+
+    A copy of its disk therefore has a different token as soon as it has a different host name.
     """
-    return _hashed(f"nodeagent 1 {node} {made_up.reveal()}")
+    return _hash_as_uuid(f"nodeagent 1 {node} {generated_token.reveal()}")
 
 
 def own_token(keys: Keys, own: NodeTokens, node: str) -> Secret | None:
-    """Return the token in Consul that is this node's; None on a worker that has none yet."""
+    """Return this node's Consul token; None on a worker that has none yet."""
     if keys.server_token or not own.in_use:
         return keys.server_token
     return node_token(own.tokens[own.in_use], node)
 
 
 def engine_secret(own: NodeTokens) -> Secret:
-    """Return what a node's token for its Engine derives from; it tells nothing about the others."""
-    return _hashed(f"nodeagent 1 engine secret {own.recovery.reveal()}")
+    """Return the seed of the Engine's token; it reveals nothing about the node's other tokens."""
+    return _hash_as_uuid(f"nodeagent 1 engine secret {own.recovery.reveal()}")
 
 
 def engine_token(secret: Secret, node: str) -> Secret:
     """Return the token in Consul of this node's Engine and its Swarm containers."""
-    return _hashed(f"nodeagent 1 engine {node} {secret.reveal()}")
+    return _hash_as_uuid(f"nodeagent 1 engine {node} {secret.reveal()}")
 
 
-def _hashed(text: str) -> Secret:
+def _hash_as_uuid(text: str) -> Secret:
     digest = hashlib.sha256(text.encode()).digest()
     return _as_uuid(digest[:16])
 
@@ -245,7 +245,7 @@ def _as_uuid(data: bytes) -> Secret:
     return Secret(str(uuid.UUID(bytes=data)))
 
 
-def _in_base64(data: bytes) -> Secret:
+def _as_base64(data: bytes) -> Secret:
     return Secret(base64.b64encode(data).decode())
 
 
@@ -262,7 +262,8 @@ class EngineAuthority(NamedTuple):
 def engine_authority_name(authority: Certificate) -> str:
     """Return the name of the CA for Engines' ports that belongs to this CA of the cluster.
 
-    It is another one: the cluster's has signed what all workers show, which must open no Engine.
+    It is a separate CA, because the cluster's CA has signed the certificate that all workers share,
+    which must not give access to any Engine.
     """
     return f"nodeagent engine CA {authority.key_id}"
 
@@ -274,15 +275,15 @@ def engine_authorities(server: ServerSecrets, pki: Pki) -> tuple[EngineAuthority
     for seed, pem in zip(seeds, server.authorities, strict=True):
         [cluster_authority] = pki.certificates(pem)
         name = engine_authority_name(cluster_authority)
-        own_seed = _in_base64(pki.derive(seed, "engine ca"))
-        # From a time that all servers know, so that each makes the same certificate.
+        own_seed = _as_base64(pki.derive(seed, "engine ca"))
+        # All servers use the same start time, so that each generates the same certificate.
         certificate = pki.authority(own_seed, cluster_authority.not_before, name)
         authorities.append(EngineAuthority(own_seed, certificate))
     return tuple(authorities)
 
 
 def parts(pem: str, kind: str) -> tuple[str, ...]:
-    """Return the parts of one kind, such as CERTIFICATE or PRIVATE KEY, of a PEM text."""
+    """Return the blocks of one kind, such as CERTIFICATE or PRIVATE KEY, in a PEM text."""
     frame = f"-----BEGIN {kind}-----\n.*?-----END {kind}-----\n"
     return tuple(re.findall(frame, pem, re.DOTALL))
 
@@ -315,14 +316,14 @@ def dump(secrets: Secrets) -> Secret:
 
 
 def has_cluster_key(text: str) -> bool:
-    """Whether a file's text has the cluster's key in it, also where the file is damaged."""
+    """Whether a file's text contains the cluster key; this works even if the file is damaged."""
     return '"cluster_key"' in text
 
 
 def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
     """Read a file with the secrets of a server or a worker; `-` is standard input.
 
-    Raises SpecError when it is not there, open to others, or wrong.
+    Raises SpecError if it is missing, accessible to other users, or invalid.
     """
     if file == STANDARD_INPUT:
         text = read(file).decode("utf-8", "surrogateescape")
@@ -343,13 +344,13 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
             f"has it, as {paths.SECRETS}"
         )
         if file == paths.SECRETS:
-            hint = _COPY[role]
+            hint = _COPY_HINTS[role]
     problem = Problem(str(file), None, "", message, hint)
     raise SpecError((problem,))
 
 
-# New keys would fit no running cluster, so nobody is sent to `nodeagent secrets new`.
-_COPY: Mapping[Role, str] = {
+# New keys would not match a running cluster, so these hints do not suggest `nodeagent secrets new`.
+_COPY_HINTS: Mapping[Role, str] = {
     "server": f"copy it again, from where you keep it or from {paths.SECRETS} of another server",
     "worker": (
         f"copy it again, from {paths.SECRETS} of another worker or from new user-data for workers"
@@ -360,32 +361,33 @@ _COPY: Mapping[Role, str] = {
 def parse(text: str, file: str, role: Role, pki: Pki) -> Secrets:
     """Read the secrets of a server or a worker from a text, as Files.read returns it.
 
-    Raises SpecError, which names what is wrong and never a value. `file` is how it calls the text.
+    Raises SpecError, which names what is wrong and never a value. `file` is the name that the error
+    gives the text.
     """
     line = None
     path = ""
-    hint = _COPY[role]
+    hint = _COPY_HINTS[role]
     try:
-        data = _json(text, role)
-        secrets = _server(data) if role == "server" else _worker(data)
+        data = _parse_object(text, role)
+        secrets = _read_server_secrets(data) if role == "server" else _read_worker_secrets(data)
         _check_certificates(secrets, pki)
         return secrets
     except json.JSONDecodeError as error:
         line = error.lineno
         message = f"is not JSON: {error.msg}"
-    except _Wrong as wrong:
-        path = wrong.path
-        message = wrong.message
-        hint = wrong.hint or hint
+    except _InvalidSecrets as invalid:
+        path = invalid.path
+        message = invalid.message
+        hint = invalid.hint or hint
     except ValueError as error:
         message = f"holds {error}"
     problem = Problem(file, line, path, message, hint)
-    # `from None`: or a traceback would show what was being read.
+    # `from None`, or a traceback would show the text that was being read.
     raise SpecError((problem,)) from None
 
 
-class _Wrong(Exception):
-    """One thing that is wrong with the text; `path` says where in it, "" for all of it."""
+class _InvalidSecrets(Exception):
+    """One problem in the text; `path` names the key, and is "" for the text as a whole."""
 
     def __init__(self, path: str, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -394,43 +396,45 @@ class _Wrong(Exception):
         self.hint = hint
 
 
-def _json(text: str, role: Role) -> JsonObject:
-    """Return the object that the text holds, if it may be one for this role."""
+def _parse_object(text: str, role: Role) -> JsonObject:
+    """Return the text's JSON object; raises _InvalidSecrets, also if it is for another role."""
     try:
         data = text.encode("utf-8", "surrogateescape")  # the file's bytes
         if not data.strip():
-            raise _Wrong("", "is empty")
+            raise _InvalidSecrets("", "is empty")
         if is_blank(data):
-            raise _Wrong("", "holds only zero bytes, as a file may after a power cut")
+            raise _InvalidSecrets("", "holds only zero bytes, as a file may after a power cut")
         content = json_text.parse(decode(data))
     except UnicodeError:
-        raise _Wrong("", "is not text in UTF-8 or UTF-16") from None
+        raise _InvalidSecrets("", "is not text in UTF-8 or UTF-16") from None
     if not isinstance(content, dict):
-        raise _Wrong("", "holds no JSON object")
+        raise _InvalidSecrets("", "holds no JSON object")
     if role == "worker" and ("cluster_key" in content or "rotated" in content):
-        raise _Wrong(
+        raise _InvalidSecrets(
             "cluster_key",
             "is the cluster's key, which no worker may have",
             "give this machine what `nodeagent user-data --role worker` writes",
         )
     if role == "server" and "cluster_key" not in content and "gossip_key" in content:
-        raise _Wrong("", "holds a worker's secrets", "a server needs the cluster key")
+        raise _InvalidSecrets("", "holds a worker's secrets", "a server needs the cluster key")
     return content
 
 
-def _server(data: JsonObject) -> ServerSecrets:
-    """Raises _Wrong, also where a purpose has two seeds although it is not being rotated."""
+def _read_server_secrets(data: JsonObject) -> ServerSecrets:
+    """Raises _InvalidSecrets, also if a purpose has two seeds and is not being rotated."""
     _check_names(data, ServerSecrets)
     rotated = data.get("rotated", {})
     if not isinstance(rotated, dict) or set(rotated) - set(PURPOSES):
-        raise _Wrong("rotated", f"is not a mapping of {', '.join(PURPOSES)} to lists of keys")
+        raise _InvalidSecrets(
+            "rotated", f"is not a mapping of {', '.join(PURPOSES)} to lists of keys"
+        )
     secrets = ServerSecrets(
-        cluster_key=_key("cluster_key", data.get("cluster_key")),
-        authorities=_texts(data, "authorities"),
-        rotated=_rotated(rotated),
-        serial=_serial(data),
-        rotating=_text(data, "rotating", ""),
-        phase=_text(data, "phase", ""),
+        cluster_key=_read_key("cluster_key", data.get("cluster_key")),
+        authorities=_read_strings(data, "authorities"),
+        rotated=_read_rotated_seeds(rotated),
+        serial=_read_serial(data),
+        rotating=_read_string(data, "rotating", ""),
+        phase=_read_string(data, "phase", ""),
     )
     with_two_seeds = []
     for purpose in PURPOSES:
@@ -442,35 +446,35 @@ def _server(data: JsonObject) -> ServerSecrets:
         expected = [secrets.rotating]
         phases = ["spread", "switched"]
     if with_two_seeds != expected or secrets.phase not in phases:
-        raise _Wrong("rotated", "does not fit rotating and phase")
+        raise _InvalidSecrets("rotated", "does not fit rotating and phase")
     return secrets
 
 
-def _rotated(values_by_purpose: JsonObject) -> SeedsByPurpose:
-    """The seeds of the purposes that were rotated since the cluster began; raises _Wrong."""
+def _read_rotated_seeds(values_by_purpose: JsonObject) -> SeedsByPurpose:
+    """Return the seeds of the purposes that have been rotated; raises _InvalidSecrets."""
     seeds_by_purpose = {}
     for purpose, values in values_by_purpose.items():
         path = f"rotated.{purpose}"
-        seeds = [_key(path, value) for value in _list(path, values)]
+        seeds = [_read_key(path, value) for value in _read_one_or_two(path, values)]
         seeds_by_purpose[purpose] = tuple(seeds)
     return seeds_by_purpose
 
 
-def _worker(data: JsonObject) -> WorkerSecrets:
-    """Raises _Wrong. Only the serial may be missing: `for_workers` leaves nothing out."""
+def _read_worker_secrets(data: JsonObject) -> WorkerSecrets:
+    """Raises _InvalidSecrets. Only the serial may be missing: `for_workers` omits nothing."""
     _check_names(data, WorkerSecrets)
     return WorkerSecrets(
-        gossip_key=_key("gossip_key", data.get("gossip_key")),
-        authorities=_texts(data, "authorities"),
-        certificate=Secret(_text(data, "certificate")),
-        enrolment=Secret(_text(data, "enrolment")),
-        generation=_text(data, "generation"),
-        serial=_serial(data),
+        gossip_key=_read_key("gossip_key", data.get("gossip_key")),
+        authorities=_read_strings(data, "authorities"),
+        certificate=Secret(_read_string(data, "certificate")),
+        enrolment=Secret(_read_string(data, "enrolment")),
+        generation=_read_string(data, "generation"),
+        serial=_read_serial(data),
     )
 
 
 def _check_certificates(secrets: Secrets, pki: Pki) -> None:
-    """Raise _Wrong where a certificate is damaged or does not belong to the rest."""
+    """Raise _InvalidSecrets if a certificate is damaged or does not match the other secrets."""
     for authority in secrets.authorities:
         _check_readable("authorities", authority, pki)
     if isinstance(secrets, ServerSecrets):
@@ -478,74 +482,74 @@ def _check_certificates(secrets: Secrets, pki: Pki) -> None:
         is_complete = len(seeds) == len(secrets.authorities)
         are_ours = all(map(pki.matches, seeds, secrets.authorities))
         if not is_complete or not are_ours:
-            raise _Wrong("authorities", "do not belong to this cluster key")
+            raise _InvalidSecrets("authorities", "do not belong to this cluster key")
         return
     certificate = secrets.certificate.reveal()
     _check_readable("certificate", certificate, pki)
     for authority in secrets.authorities:
         if pki.is_signed(certificate, authority):
             return
-    raise _Wrong("certificate", "is not signed by one of authorities")
+    raise _InvalidSecrets("certificate", "is not signed by one of authorities")
 
 
 def _check_readable(path: str, certificate: str, pki: Pki) -> None:
     try:
         pki.certificates(certificate)
     except HostError as error:
-        raise _Wrong(path, f"cannot be read: {error.cause}") from None
+        raise _InvalidSecrets(path, f"cannot be read: {error.cause}") from None
 
 
 def _check_names(data: JsonObject, cls: type) -> None:
-    """Raise _Wrong for a name that is no field of `cls`, which a typing error may have made."""
+    """Raise _InvalidSecrets for a name that is not a field of `cls`, such as a misspelt one."""
     known_names = {field.name for field in dataclasses.fields(cls)}
     for name in data:
         if name in known_names:
             continue
-        # Anything longer or stranger may be a key that got into the wrong place.
+        # Any other name may be a misplaced secret, and is not shown.
         is_shown = re.fullmatch(r"\w{1,40}", name)
-        raise _Wrong(name if is_shown else "", "unknown key")
+        raise _InvalidSecrets(name if is_shown else "", "unknown key")
 
 
-def _key(path: str, value: Any) -> Secret:
+def _read_key(path: str, value: Any) -> Secret:
     if value is None:
-        raise _Wrong(path, "is missing")
+        raise _InvalidSecrets(path, "is missing")
     key = b""
     if isinstance(value, str):
         with contextlib.suppress(ValueError):
             key = base64.b64decode(value, validate=True)
     if len(key) != 32:
-        raise _Wrong(path, "is not 32 bytes in base64")
+        raise _InvalidSecrets(path, "is not 32 bytes in base64")
     return Secret(value)
 
 
-def _list(path: str, value: Any) -> list[Any]:
-    """Of each key and each CA there is one, and two while it is rotated."""
+def _read_one_or_two(path: str, value: Any) -> list[Any]:
+    """Return the list of a purpose's seeds or of the CAs: one entry, or two during a rotation."""
     if not isinstance(value, list) or not 1 <= len(value) <= 2:
-        raise _Wrong(path, "is not a list of one or two")
+        raise _InvalidSecrets(path, "is not a list of one or two")
     return value
 
 
-def _texts(data: JsonObject, path: str) -> tuple[str, ...]:
-    texts = _list(path, data.get(path))
+def _read_strings(data: JsonObject, path: str) -> tuple[str, ...]:
+    texts = _read_one_or_two(path, data.get(path))
     for text in texts:
         if not isinstance(text, str):
-            raise _Wrong(path, "is not a list of texts")
+            raise _InvalidSecrets(path, "is not a list of texts")
     return tuple(texts)
 
 
-def _text(data: JsonObject, path: str, default: str | None = None) -> str:
-    """The text of that name; without a default it must be there and not be empty."""
+def _read_string(data: JsonObject, path: str, default: str | None = None) -> str:
+    """Return the string at `path`; without a default it is required and must not be empty."""
     value = data.get(path, default)
     if value is None:
-        raise _Wrong(path, "is missing")
+        raise _InvalidSecrets(path, "is missing")
     is_required = default is None
     if not isinstance(value, str) or (is_required and not value):
-        raise _Wrong(path, "is not a text")
+        raise _InvalidSecrets(path, "is not a text")
     return value
 
 
-def _serial(data: JsonObject) -> int:
+def _read_serial(data: JsonObject) -> int:
     value = data.get("serial", 0)
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-        raise _Wrong("serial", "is not a whole number")
+        raise _InvalidSecrets("serial", "is not a whole number")
     return value

@@ -1,13 +1,14 @@
-"""The spec: what one node is to be (`node.yaml`), or what all nodes share (a cluster file).
+"""Defines the spec: one node's desired state (`node.yaml`), or what all share (a cluster file).
 
-The dataclasses below are the one table of its keys. `reader.py` reads YAML by it, schema.py and
-docs/spec.md are made from it, and the rest of the program uses its instances. To add a key, add a
-field: its kind (`kinds.py`) says which values are allowed, its text is what users read about it,
-and its default must mean what nodes without the key do now. Then run `make schema reference`.
+The dataclasses below are the only definition of its keys. `reader.py` reads YAML by them, schema.py
+and docs/spec.md are generated from them, and the rest of the program uses their instances. To add a
+key, add a field: its type (`value_types.py`) says which values are allowed, its description is what
+users read, and its default must keep the present behaviour of nodes that lack the key. Then run
+`make schema reference`.
 
-Reading is strict. A key that is unknown or given twice, or a value of another kind, is refused,
-since a mistake that passes here shows only on a machine that has no console. All problems of a file
-are reported at once.
+Reading is strict. An unknown or repeated key, or a value of the wrong type, is rejected, because a
+mistake that passes here shows up only on a machine that has no console. All problems of a file are
+reported at once.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ Role = Literal["server", "worker"]
 T = TypeVar("T")
 
 
-def _key(kind: value_types.Kind | type, doc: str, default: Any = dataclasses.MISSING) -> Any:
+def _key(kind: value_types.ValueType | type, doc: str, default: Any = dataclasses.MISSING) -> Any:
     """Return a field for one key of the spec.
 
     `kind` is a dataclass if the key has a section of keys below it. `doc` says what the key is for.
@@ -42,7 +43,7 @@ def _key(kind: value_types.Kind | type, doc: str, default: Any = dataclasses.MIS
     return dataclasses.field(default=default, metadata=metadata)
 
 
-_UNITS_S = {
+_SECONDS_BY_UNIT = {
     "s": 1,
     "m": 60,
     "h": 3600,
@@ -54,14 +55,14 @@ def _seconds(text: str) -> int:
     """Return a duration such as `12h` in seconds."""
     number = int(text[:-1])
     unit = text[-1]
-    return number * _UNITS_S[unit]
+    return number * _SECONDS_BY_UNIT[unit]
 
 
-# A node's spec that names no image means the one of the first release for ever: with another
-# default, an upgrade of the agent would replace every Consul. A cluster file that names none means
-# the new image, as new machines are made from it and get the image's name in their spec.
-# Consul's Community Edition gets fixes in its newest version alone.
-FIRST_IMAGE = "hashicorp/consul:1.21"
+# In a node's spec, the default image stays that of the first release: if it changed, an upgrade of
+# the agent would replace every Consul. In a cluster file the default is the new image, because new
+# machines are created from that file and get the image's name in their spec. Consul's Community
+# Edition gets fixes only in its newest version.
+FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
 NEW_IMAGE = "hashicorp/consul:2.1"
 
 
@@ -69,18 +70,18 @@ NEW_IMAGE = "hashicorp/consul:2.1"
 class Consul:
     """Where Consul comes from and how it runs."""
 
-    # `unit` stands in no file: steps/consul/consul_runtime.py puts it in place of `container` on a node
-    # where systemd runs the image's program.
+    # `unit` never appears in a file: steps/consul/consul_runtime.py substitutes it for `container`
+    # on a node where systemd runs the program from the image.
     runtime: Literal["container", "binary", "unit"] = _key(
         value_types.one_of("container", "binary"),
-        "container: it comes from `image`, and runs in a container only beside a classic Swarm; "
+        "container: it comes from `image`, and runs in a container only with a classic Swarm; "
         "binary: it is the program in `archive`",
         "container",
     )
     image: str = _key(
         value_types.IMAGE,
         f"the image with Consul; a new cluster without it gets {NEW_IMAGE}",
-        FIRST_IMAGE,
+        FIRST_CONSUL_IMAGE,
     )
     archive: str | None = _key(
         value_types.LOCATION,
@@ -98,7 +99,7 @@ class Consul:
         value_types.integer(1000, 9999),
         "added to all of Consul's ports, where another Consul has the usual ones; the same on all "
         "nodes, from their installation on; with a Consul before 1.14, the image's tag or the "
-        "archive's name must tell the version, as consul_1.8.7 does",
+        "archive's name must include the version, as consul_1.8.7 does",
         None,
     )
     certificate_lifetime: str = _key(
@@ -117,7 +118,7 @@ class Swarm:
     """Which kind of Swarm, and where the containers of a classic one come from."""
 
     mode: Literal["auto", "classic", "native"] = _key(
-        value_types.Kind("auto, classic or native", {"enum": ["auto", "classic", "native"]}),
+        value_types.ValueType("auto, classic or native", {"enum": ["auto", "classic", "native"]}),
         "the Engine's own Swarm, or classic Swarm in containers; auto: classic on an Engine of "
         "20.10 that can keep its networks in Consul, else native",
         "auto",
@@ -152,7 +153,8 @@ class Engine:
     )
     options: Mapping[str, Any] | None = _key(
         value_types.OPTIONS,
-        f"further keys of daemon.json; these are refused: {', '.join(value_types.NO_OPTIONS)}",
+        f"further keys of daemon.json; these are refused: "
+        f"{', '.join(value_types.FORBIDDEN_OPTIONS)}",
         None,
     )
 
@@ -163,7 +165,7 @@ class Kernel:
 
     memory_accounting: bool = _key(
         value_types.BOOLEAN,
-        "have it account for containers' memory and swap; false: leave that alone",
+        "enable accounting of containers' memory and swap; false: leave that alone",
         True,
     )
     reboot: Literal["once", "never"] = _key(
@@ -175,12 +177,12 @@ class Kernel:
 
 @dataclass(frozen=True, kw_only=True)
 class Dns:
-    """Who outside the cluster can look up its names."""
+    """Which machines outside the cluster can resolve its names."""
 
     clients: tuple[str, ...] = _key(
         value_types.NETWORKS,
-        "networks whose machines this node answers, at port 8600 of its cluster address, for names "
-        "in Consul's domain",
+        "networks from which this node answers queries for names in Consul's domain, at port 8600 "
+        "of its cluster address",
         (),
     )
 
@@ -191,7 +193,7 @@ class Ports:
 
     public: tuple[str, ...] | None = _key(
         value_types.PORTS,
-        "those that everybody reaches; all others answer only the cluster's machines and "
+        "the ports that everybody reaches; all others answer only the cluster's machines and "
         "`networks`; left out, everybody reaches all",
         None,
     )
@@ -212,7 +214,7 @@ class Ports:
 
 @dataclass(frozen=True, kw_only=True)
 class Diagnose:
-    """What `nodeagent diagnose` is to say on this node."""
+    """Settings of `nodeagent diagnose` on this node."""
 
     mute: tuple[str, ...] = _key(
         value_types.MUTE, "checks to ignore, by id or pattern: their findings are only counted", ()
@@ -246,8 +248,8 @@ class Disk:
     """The disk on which the Engine keeps its images."""
 
     keep_free: str = _key(
-        value_types.SHARE,
-        "images that services have used and need no more are removed when less than this is free; "
+        value_types.PERCENTAGE,
+        "when less than this is free, images that services no longer use are removed; "
         "never: they stay",
         "20%",
     )
@@ -264,26 +266,25 @@ class Updates:
 
     window: str | None = _key(
         value_types.WINDOW,
-        "when the update of a node may begin; never: only when somebody asks for it by "
+        "when the update of a node may begin; never: only on request, with "
         "`nodeagent update --now`",
         None,
     )
     packages: tuple[str, ...] = _key(
         value_types.UPDATES,
-        "which updates: security (those that the distribution calls so), engine (the Engine's and "
+        "which updates: security (the distribution's security updates), engine (the Engine's and "
         "containerd's packages), consul (its image, pulled again), nodeagent (the newest release "
         "on any server)",
         ("security",),
     )
     engine: int | None = _key(
         value_types.integer(20, 999),
-        "the Engine's major version that updates go to, such as 29; without it, the one that is "
-        "installed",
+        "the major version to update the Engine to, such as 29; without it, the installed one",
         None,
     )
     reboot: Literal["needed", "never"] = _key(
         value_types.one_of("needed", "never"),
-        "whether a machine is rebooted that needs it",
+        "whether a machine is rebooted when an update needs it",
         "needed",
     )
 
@@ -293,18 +294,20 @@ class Backups:
     """The backups that the servers take of the cluster."""
 
     every: str = _key(
-        value_types.PERIOD, "how often one is taken; never: only when somebody asks", "1h"
+        value_types.PERIOD, "how often a backup is taken; never: only on request", "1h"
     )
-    size: str = _key(value_types.SIZE, "how much of a node's disk they may take together", "1g")
+    size: str = _key(
+        value_types.SIZE, "how much of a node's disk all backups together may use", "1g"
+    )
     before: str | None = _key(
         value_types.COMMAND,
-        "a shell command that runs on the server before each one, in an empty directory; the files "
-        "that it leaves there are in the backup",
+        "a shell command that runs on the server before each backup, in an empty directory; the "
+        "files that it leaves there are in the backup",
         None,
     )
     send: str | None = _key(
         value_types.COMMAND,
-        "a shell command that takes each one away from the cluster; its path is $1",
+        "a shell command that copies each backup off the cluster; the backup's path is $1",
         None,
     )
 
@@ -320,7 +323,7 @@ class Backups:
 
 @dataclass(frozen=True, kw_only=True)
 class Restore:
-    """The backup from which new servers bring the cluster back; servers that run ignore it."""
+    """The backup from which new servers restore the cluster; running servers ignore it."""
 
     archive: str | None = _key(value_types.LOCATION, "the backup's file", None)
     sha256: str | None = _key(
@@ -332,7 +335,7 @@ class Restore:
 
 @dataclass(frozen=True, kw_only=True)
 class Agent:
-    """Where a new machine gets nodeagent from; none of these: it is baked into the image."""
+    """Where a new machine gets nodeagent from; if nothing is set, it is baked into the image."""
 
     url: str | None = _key(value_types.LOCATION, "the self-contained file of a release", None)
     sha256: str | None = _key(
@@ -376,12 +379,12 @@ class Cluster:
         "left out, containers that publish a port are services in Consul; off: they are not",
         None,
     )
-    dns: Dns = _key(Dns, "who outside the cluster can look up its names", Dns())
+    dns: Dns = _key(Dns, "who outside the cluster can resolve its names", Dns())
     ports: Ports = _key(Ports, "who reaches published ports, and the cluster's own", Ports())
     machine: Literal["permanent", "disposable"] = _key(
         value_types.one_of("permanent", "disposable"),
-        "what a worker is; permanent: it comes back; disposable: one of a group that comes and "
-        "goes, whose place is given up when it is gone. Servers are permanent",
+        "the kind of worker; permanent: it is expected to come back; disposable: one of a group "
+        "that grows and shrinks, and is removed when it is gone. Servers are permanent",
         "permanent",
     )
     labels: Mapping[str, str] | None = _key(
@@ -395,20 +398,20 @@ class Cluster:
     )
     balance: bool = _key(
         value_types.BOOLEAN,
-        "on servers: spread the tasks of services again over nodes that came",
+        "on servers: rebalance the tasks of services when nodes join or return",
         False,
     )
-    disk: Disk = _key(Disk, "room on the Engine's disk", Disk())
-    diagnose: Diagnose = _key(Diagnose, "what nodeagent diagnose says", Diagnose())
+    disk: Disk = _key(Disk, "free space on the Engine's disk", Disk())
+    diagnose: Diagnose = _key(Diagnose, "settings of nodeagent diagnose", Diagnose())
     reaper: Reaper = _key(Reaper, "when a machine is taken out of the cluster", Reaper())
     updates: Updates = _key(Updates, "what the cluster updates by itself, and when", Updates())
     backups: Backups = _key(Backups, "the cluster's backups", Backups())
-    restore: Restore = _key(Restore, "the backup that a new cluster begins with", Restore())
+    restore: Restore = _key(Restore, "the backup that a new cluster is restored from", Restore())
     agent: Agent = _key(Agent, "how new machines get nodeagent (used by user-data only)", Agent())
 
     @property
     def is_secured(self) -> bool:
-        """Whether Consul is encrypted and asks for tokens."""
+        """Whether Consul is encrypted and requires tokens."""
         return self.security is None
 
     @property
@@ -418,13 +421,13 @@ class Cluster:
 
     @property
     def key_prefix(self) -> str:
-        """Return what the names of all this cluster's keys in Consul begin with."""
+        """The prefix of all of this cluster's keys in Consul's KV store."""
         return f"nodeagent/{self.cluster}/"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Spec(Cluster):
-    """What one node is to be (`node.yaml`): the cluster's part, and the node's role."""
+    """The desired state of one node (`node.yaml`): the cluster's settings, and the node's role."""
 
     role: Role = _key(
         value_types.one_of("server", "worker"), "what this node is; a cluster file has none"
@@ -451,8 +454,8 @@ def load(path: Path, as_: type[T], default_image: str = NEW_IMAGE) -> T:
     Raises SpecError with all problems of the file, each with its line.
     """
     text = document.read(path)
-    kind: Any = as_  # mypy takes no type for hashable
-    return typing.cast(T, _parse_once(text, input_file.name_of(path), kind, default_image))
+    kind: Any = as_  # mypy does not consider a type hashable
+    return typing.cast(T, _parse_cached(text, input_file.name_of(path), kind, default_image))
 
 
 def parse(text: str, file: str, as_: type[T], default_image: str = NEW_IMAGE) -> T:
@@ -463,12 +466,12 @@ def parse(text: str, file: str, as_: type[T], default_image: str = NEW_IMAGE) ->
     """
     reader = Reader(file)
     try:
-        result = reader.document(text, as_)
+        result = reader.read(text, as_)
         if result is not None:
-            _cross_check(result, reader.complain)
+            _cross_check(result, reader.add_problem)
     except RecursionError:
         reader.problems.clear()
-        reader.complain("", "is nested too deeply; a spec has three levels")
+        reader.add_problem("", "is nested too deeply; a spec has three levels")
     except (yaml.reader.ReaderError, yaml.MarkedYAMLError) as error:
         reader.problems += document.syntax_problems(error, text, file)
     if reader.problems:
@@ -480,11 +483,11 @@ def parse(text: str, file: str, as_: type[T], default_image: str = NEW_IMAGE) ->
     return typing.cast(T, result)
 
 
-_parse_once = functools.lru_cache(maxsize=2)(parse)  # the agent reads the same text each round
+_parse_cached = functools.lru_cache(maxsize=2)(parse)  # the agent reads the same text each round
 
 
 def with_consul_image(cluster: Cluster, image: str) -> Cluster:
-    """Return a cluster that names no image with this one, unless its image is in an archive."""
+    """Return the cluster with this Consul image, unless it gets its image from an archive."""
     if cluster.consul.archive:
         return cluster
     consul = dataclasses.replace(cluster.consul, image=image)
@@ -492,78 +495,82 @@ def with_consul_image(cluster: Cluster, image: str) -> Cluster:
 
 
 def _with_worker_labels(cluster: Cluster) -> Cluster:
-    """Return a cluster whose servers let workers have the labels that its file gives to all."""
+    """Return the cluster with its own `labels` as the ones that workers may give themselves."""
     allowed = []
     for name, value in (cluster.labels or {}).items():
-        allowed.append(name if value == value_types.REGION else f"{name}={value}")
+        allowed.append(name if value == value_types.METADATA_REGION else f"{name}={value}")
     return dataclasses.replace(cluster, worker_labels=tuple(allowed))
 
 
-Complain = Callable[[str, str, str], None]  # about a key: its path, the message, a hint
+AddProblem = Callable[[str, str, str], None]  # takes a key's path, a message and a hint
 
 
-def _cross_check(spec: Any, complain: Complain) -> None:
-    """Check what concerns more than one key, of a `Spec` or a `Cluster`."""
+def _cross_check(spec: Any, add_problem: AddProblem) -> None:
+    """Check the rules of a `Spec` or a `Cluster` that involve more than one key."""
     role = getattr(spec, "role", "server")
     if not spec.join and role == "worker":
         hint = "list their addresses or a DNS name"
-        complain("join", "found nothing; the servers cannot be found", hint)
+        add_problem("join", "found nothing; the servers cannot be found", hint)
     # Servers give new machines the archive of Consul's image, so its digest is enough.
     is_image = spec.consul.runtime == "container"
-    _check_archive("consul", spec.consul, complain, is_shared=is_image)
-    _check_archive("swarm", spec.swarm, complain, is_shared=False)
+    _check_archive("consul", spec.consul, add_problem, is_served_by_servers=is_image)
+    _check_archive("swarm", spec.swarm, add_problem, is_served_by_servers=False)
     if isinstance(spec, Spec):
-        _check_archive("restore", spec.restore, complain, is_shared=True)
+        _check_archive("restore", spec.restore, add_problem, is_served_by_servers=True)
     if spec.swarm.mode == "classic" and not spec.is_secured:
         hint = "the Engine's port opens with mutual TLS or not at all: leave `security` out"
-        complain("swarm.mode", "is classic, which needs security", hint)
+        add_problem("swarm.mode", "is classic, which needs security", hint)
     if spec.consul.port_offset and spec.swarm.mode != "native":
-        hint = "a classic Swarm looks for Consul on the usual port: add `swarm: {mode: native}`"
-        complain("consul.port_offset", "needs a native Swarm", hint)
-    _check_agent(spec.agent, spec.join, complain)
+        hint = "a classic Swarm expects Consul on the usual port: add `swarm: {mode: native}`"
+        add_problem("consul.port_offset", "needs a native Swarm", hint)
+    _check_agent(spec.agent, spec.join, add_problem)
     if spec.ports.networks and spec.ports.public is None:
         hint = "list the ports that everybody is to reach, or write `public: []` for none"
-        complain("ports", "needs ports.public", hint)
+        add_problem("ports", "needs ports.public", hint)
     if spec.ports.is_cluster_closed:
-        _check_closed_ports(spec, complain)
+        _check_closed_ports(spec, add_problem)
     if spec.updates != Updates() and spec.updates.window is None:
         hint = "give the hours in which nodes may be updated, such as 02:00-05:00, or never"
-        complain("updates", "needs updates.window", hint)
+        add_problem("updates", "needs updates.window", hint)
 
 
-def _check_closed_ports(spec: Cluster, complain: Complain) -> None:
-    """Check that a new machine can knock: it needs the gossip key, and a server's address."""
+def _check_closed_ports(spec: Cluster, add_problem: AddProblem) -> None:
+    """Check that a new machine can port-knock: it needs the gossip key and a server's address."""
     if not spec.is_secured:
         hint = "nodes prove themselves by the gossip key: leave `security` out"
-        complain("ports.cluster", "is closed, which needs security", hint)
+        add_problem("ports.cluster", "is closed, which needs security", hint)
     if spec.join and not server_names(spec.join):
         hint = "add a server's address or DNS name to `join`"
-        complain("ports.cluster", "is closed, and only Consul can resolve `join`", hint)
+        add_problem("ports.cluster", "is closed, and only Consul can resolve `join`", hint)
 
 
 def _check_archive(
-    section: str, source: Consul | Swarm | Restore, complain: Complain, *, is_shared: bool
+    section: str,
+    source: Consul | Swarm | Restore,
+    add_problem: AddProblem,
+    *,
+    is_served_by_servers: bool,
 ) -> None:
-    """Check that an archive has a digest; and a digest an archive, unless servers share that."""
+    """Check that an archive has a digest, and a digest an archive unless the servers serve it."""
     if source.archive and not source.sha256:
         hint = f"sha256sum {source.archive}"
-        complain(f"{section}.archive", f"needs {section}.sha256 beside it", hint)
-    if source.sha256 and not source.archive and not is_shared:
+        add_problem(f"{section}.archive", f"needs {section}.sha256 as well", hint)
+    if source.sha256 and not source.archive and not is_served_by_servers:
         hint = "name the file it belongs to"
-        complain(f"{section}.sha256", f"needs {section}.archive beside it", hint)
+        add_problem(f"{section}.sha256", f"needs {section}.archive as well", hint)
 
 
-def _check_agent(agent: Agent, join: tuple[str, ...], complain: Complain) -> None:
+def _check_agent(agent: Agent, join: tuple[str, ...], add_problem: AddProblem) -> None:
     """Check that there is one source for nodeagent, and all that it needs."""
     if (agent.url or agent.sha256) and agent.package:
         file_key = "url" if agent.url else "sha256"
-        complain("agent", f"both {file_key} and package are given", "keep one")
+        add_problem("agent", f"both {file_key} and package are given", "keep one")
     is_file_from_servers = bool(agent.sha256) and not agent.url
     if is_file_from_servers and not server_names(join):
         hint = "name a server there, or the file's url here"
-        complain("agent.sha256", "needs a server in `join` that gives the file", hint)
+        add_problem("agent.sha256", "needs a server in `join` that gives the file", hint)
     if agent.index and not agent.package:
-        complain("agent.index", "needs agent.package beside it", "name what to install from it")
+        add_problem("agent.index", "needs agent.package as well", "name what to install from it")
 
 
 def server_names(join: tuple[str, ...]) -> tuple[str, ...]:
@@ -587,15 +594,16 @@ def dump(spec: Any) -> dict[str, Any]:
         if dataclasses.is_dataclass(value):
             data[field.name] = dump(value)
         else:
-            data[field.name] = plain(value)
+            data[field.name] = tuple_as_list(value)
     return data
 
 
-def plain(value: Any) -> Any:
-    """Return a tuple as a list, which is what YAML and JSON have."""
+def tuple_as_list(value: Any) -> Any:
+    """Convert a tuple to a list for YAML and JSON; return any other value unchanged."""
     return list(value) if isinstance(value, tuple) else value
 
 
-#: A spec in which all that node.yaml leaves to the machine is filled in: its address, the provider's
-#: metadata, and what runs its Consul. Steps take this, and `steps/node/node_spec.py` returns it.
+#: A spec with everything filled in that node.yaml leaves to the machine: its address, the
+#: provider's metadata, and what runs its Consul. Steps take this type, and
+#: `steps/node/node_spec.py` returns it.
 NodeSpec = NewType("NodeSpec", Spec)

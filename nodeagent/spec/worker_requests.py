@@ -1,28 +1,28 @@
-"""What workers ask of the servers, through Consul's KV: a token, and an Engine's certificate.
+"""The requests that workers write to Consul's KV store: for a token, or an Engine certificate.
 
-Others can read there, so what is secret in a request is sealed for the servers. Workers can write
-anything there, so what is no request is read as None.
+Other nodes can read these keys, so the secrets in a request are sealed for the servers. Workers can
+write anything to them, so whatever is not a valid request is read as None.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
-import json
 import re
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeVar
 
 from nodeagent.errors import Secret
-from nodeagent.machine import json_text
+from nodeagent.machine import json_text, records
 
 ADMITTED = "admitted"  # the servers' answer to a request that they grant
 _ID = "[0-9a-f]{16}"
-_MAX_CHARACTERS = 32_768  # of a request; Consul takes no answer that is longer than 512 KiB
+_MAX_CHARACTERS = 32_768  # of a request; with the answer it must fit Consul's limit of 512 KiB
+
+AnyRequest = TypeVar("AnyRequest", "Request", "EngineRequest")
 
 
 def request_id(token: Secret) -> str:
-    """Return a digest of the token that is asked for, by which an answer belongs to its request."""
+    """Return a digest of the requested token, which matches an answer to its request."""
     digest = hashlib.sha256(token.reveal().encode())
     return digest.hexdigest()[:16]
 
@@ -33,19 +33,17 @@ class Request:
 
     id: str  # a digest of the token
     generation: str
-    sealed: str  # the token, for servers alone
-    answer: str = ""  # ADMITTED, or why not
+    sealed: str  # the token, which only servers can unseal
+    answer: str = ""  # ADMITTED, or the reason for a refusal
 
     @classmethod
     def parse(cls, text: str | None) -> Request | None:
-        """None for what is not one: anybody with a token of the user-data can write there."""
-        values = _fields_in(text, cls)
-        if values is None:
+        """Return None if it is invalid: anybody with the user-data's token can write the key."""
+        request = _parse_complete(Request, text)
+        if request is None:
             return None
-        for value in values.values():
-            if not isinstance(value, str) or not value.isprintable():
-                return None
-        request = cls(**values)
+        if not (request.generation + request.sealed + request.answer).isprintable():
+            return None
         if not re.fullmatch(_ID, request.id):
             return None
         if " " in request.generation:  # it becomes a word in the description of the token
@@ -54,7 +52,7 @@ class Request:
 
     def dump(self) -> str:
         """Return the text that `parse` reads."""
-        return json.dumps(dataclasses.asdict(self))
+        return records.dump(self)
 
 
 @dataclass(frozen=True)
@@ -62,25 +60,20 @@ class EngineRequest:
     """A worker's request for the certificate of its Engine's port, and the servers' answer."""
 
     id: str  # a digest of the Engine's token
-    address: str  # the worker's in the cluster's network
-    serial: int  # of the worker's secrets: servers that have others do not answer
-    request: str  # to the CA, in PEM
-    sealed: str  # what the token derives from, for servers alone
+    address: str  # the worker's cluster address
+    serial: int  # of the worker's secrets; servers with a different serial do not answer
+    request: str  # the certificate signing request, in PEM
+    sealed: str  # the seed of the token, which only servers can unseal
     refusal: str = ""  # why the servers do not sign
     certificate: str = ""  # in PEM
     authorities: str = ""  # the CAs that Engines accept, in PEM
 
     @classmethod
     def parse(cls, text: str | None) -> EngineRequest | None:
-        """None for what is not one: the worker can write anything there."""
-        values = _fields_in(text, cls)
-        if values is None:
+        """Return None if it is invalid: the worker can write anything to the key."""
+        request = _parse_complete(EngineRequest, text)
+        if request is None:
             return None
-        for name, value in values.items():
-            expected_type = int if name == "serial" else str
-            if not isinstance(value, expected_type):
-                return None
-        request = cls(**values)
         if not re.fullmatch(_ID, request.id):
             return None
         logged = request.address + request.refusal
@@ -90,19 +83,19 @@ class EngineRequest:
 
     def dump(self) -> str:
         """Return the text that `parse` reads."""
-        return json.dumps(dataclasses.asdict(self))
+        return records.dump(self)
 
 
-def _fields_in(text: str | None, cls: type[Request | EngineRequest]) -> dict[str, Any] | None:
-    """The values for the fields of `cls` in a JSON object.
+def _parse_complete(request_type: type[AnyRequest], text: str | None) -> AnyRequest | None:
+    """Return the request in a text; None if it is invalid, or too long to be answered.
 
-    None where one is missing, and for a text that is too long to be answered.
+    Unlike in other records, even a field that has a default must be present.
     """
     if not text or len(text) > _MAX_CHARACTERS:
         return None
-    names = [field.name for field in dataclasses.fields(cls)]
     try:
         data = json_text.parse(text)
-        return {name: data[name] for name in names}
-    except (ValueError, TypeError, KeyError):
+        request = records.from_json(request_type, data)
+    except ValueError:
         return None
+    return request if records.to_json(request).keys() <= data.keys() else None

@@ -1,8 +1,8 @@
-"""Mappings in YAML whose keys are free, such as `engine.options`.
+"""Handles YAML mappings with arbitrary keys, such as `engine.options`.
 
-PyYAML's constructor turns keys such as `on` and `1` into other types, and silently takes the last
-one of two equal keys. These functions work on the nodes before the constructor, where the keys are
-still as they were written, each with its line.
+PyYAML's constructor turns keys such as `on` and `1` into other types, and silently keeps the last
+of two equal keys. These functions work on the nodes before the constructor runs, when each key is
+still as it was written and has its line number.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import yaml
 
-TEXT = "tag:yaml.org,2002:str"  # the tag of a value that is a text
+STRING_TAG = "tag:yaml.org,2002:str"  # the YAML tag of a string
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,7 @@ class RepeatedKey:
     """A key that one mapping has twice."""
 
     name: str
-    first_line: int  # counted from 1, like the next
+    first_line: int  # counted from 1, as is `line`
     line: int
 
 
@@ -35,12 +35,12 @@ def mappings(node: yaml.Node) -> Iterator[yaml.MappingNode]:
             yield from mappings(item)
 
 
-def take_keys_as_texts(node: yaml.Node) -> None:
+def tag_keys_as_strings(node: yaml.Node) -> None:
     """Have the constructor return each key in a node as the text that was written."""
     for mapping in mappings(node):
         for key, _ in mapping.value:
             if isinstance(key, yaml.ScalarNode):
-                key.tag = TEXT
+                key.tag = STRING_TAG
 
 
 def repeated_keys(node: yaml.Node) -> Iterator[RepeatedKey]:

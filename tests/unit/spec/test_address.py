@@ -1,4 +1,4 @@
-"""One address of this machine is its cluster address, or a sentence says what there is instead."""
+"""One address of this machine is its cluster address, or a message says what there is instead."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ TUNNEL = Interface("wg0", "10.8.0.1/24")
         pytest.param("10.0.0.0/8", ALL, "10.10.0.11", id="by-wider-network"),
         pytest.param("10.10.99.99/16", ALL, "10.10.0.11", id="by-network-with-host-bits"),
         pytest.param("eth1", ALL, "10.10.0.11", id="by-interface"),
-        pytest.param("10.10.0.0/16", (*ALL, SHARED), "10.10.0.11", id="beside-a-shared-one"),
+        pytest.param("10.10.0.0/16", (*ALL, SHARED), "10.10.0.11", id="with-a-floating-one"),
         pytest.param("eth1", (SHARED, *ALL), "10.10.0.11", id="by-interface-with-a-shared-one"),
         pytest.param("10.10.0.0/16", (LO, SHARED), "10.10.0.100", id="of-a-cloud-that-routes-each"),
         pytest.param(
             "10.0.0.0/8",
             (PRIVATE, Interface("vrrp.51", "10.10.0.100/32")),
             "10.10.0.11",
-            id="beside-one-that-keepalived-has-on-an-interface-of-its-own",
+            id="with-one-that-keepalived-has-on-an-interface-of-its-own",
         ),
         pytest.param(
             "10.0.0.0/8",
             (PRIVATE, Interface("lo", "10.99.0.1/32")),
             "10.10.0.11",
-            id="beside-one-that-many-machines-have",
+            id="with-one-that-many-machines-have",
         ),
         pytest.param(
             "10.0.0.0/8", (SHARED, DOCKERS), "10.10.0.100", id="which-a-bridge-does-not-replace"
@@ -61,7 +61,7 @@ ANYCAST = "10.10.0.11 (eth1), 10.10.0.12 (eth1)"
 
 
 @pytest.mark.parametrize(
-    ("spec_address", "interfaces", "sentence"),
+    ("spec_address", "interfaces", "message"),
     [
         pytest.param(
             "10.20.0.0/16",
@@ -94,7 +94,7 @@ ANYCAST = "10.10.0.11 (eth1), 10.10.0.12 (eth1)"
             "10.0.0.0/8",
             (SHARED, TUNNEL),
             "address 10.0.0.0/8 matches 2 addresses here: 10.10.0.100 (eth1), 10.8.0.1 (wg0)",
-            id="a-tunnel-beside-the-one-of-a-cloud-that-routes-each",
+            id="a-tunnel-and-the-one-of-a-cloud-that-routes-each",
         ),
         pytest.param(
             "10.10.0.0/16",
@@ -104,10 +104,10 @@ ANYCAST = "10.10.0.11 (eth1), 10.10.0.12 (eth1)"
         ),
     ],
 )
-def test_refused(spec_address: str, interfaces: tuple[Interface, ...], sentence: str) -> None:
+def test_refused(spec_address: str, interfaces: tuple[Interface, ...], message: str) -> None:
     with pytest.raises(NoAddress) as refused:
         cluster_address(spec_address, interfaces)
-    assert refused.value.cause == sentence
+    assert refused.value.cause == message
 
 
 VIRTUAL = Interface("eth1", "10.10.0.100/16")  # by keepalived, with the length of the network

@@ -1,4 +1,4 @@
-"""What an Engine refuses, by the words that name the option."""
+"""What an Engine refuses, by the messages that name the option."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from nodeagent.spec import daemon_json_rules
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "expected"),
     [
         ({"bip": "10.9"}, 'bip is "10.9", which is not a network'),
         (
@@ -25,6 +25,6 @@ from nodeagent.spec import daemon_json_rules
         ({"default-address-pools": [{"base": "10.0.0.0/16", "size": 24}]}, ""),
     ],
 )
-def test_networks_that_are_none_are_named(options: dict[str, Any], words: str) -> None:
+def test_networks_that_are_none_are_named(options: dict[str, Any], expected: str) -> None:
     reason, _ = daemon_json_rules.refusal(options, "26.1.5", has_consul=False, is_classic=False)
-    assert reason == words
+    assert reason == expected

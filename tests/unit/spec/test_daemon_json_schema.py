@@ -10,7 +10,7 @@ import pytest
 from nodeagent.errors import SpecError
 from nodeagent.spec import engine_options
 from nodeagent.spec.daemon_json_schema import (
-    KEY_OF_FLAG,
+    KEY_BY_FLAG,
     KEYS_OF_SEVERAL_TYPES,
     SINCE,
     TYPE_OF,
@@ -57,7 +57,7 @@ def test_options_are_taken_as_daemon_json_has_them(line: str, options: Any) -> N
 
 
 @pytest.mark.parametrize(
-    ("lines", "words"),
+    ("lines", "expected"),
     [
         pytest.param(
             ("debug: true", "bip: 10.9.0.1/24", "debug: false"),
@@ -92,14 +92,14 @@ def test_options_are_taken_as_daemon_json_has_them(line: str, options: Any) -> N
     ],
 )
 def test_a_mistake_is_named_where_there_is_no_engine_to_ask(
-    lines: tuple[str, ...], words: str
+    lines: tuple[str, ...], expected: str
 ) -> None:
     with pytest.raises(SpecError) as error:
         cluster(*lines)
-    assert words in str(error.value)
+    assert expected in str(error.value)
 
 
 def test_the_tables_agree() -> None:
     known = {*TYPE_OF, *KEYS_OF_SEVERAL_TYPES}
-    assert {*SINCE, *UNTIL, *KEY_OF_FLAG.values()} <= known
-    assert not {*KEY_OF_FLAG} & known
+    assert {*SINCE, *UNTIL, *KEY_BY_FLAG.values()} <= known
+    assert not {*KEY_BY_FLAG} & known

@@ -1,4 +1,4 @@
-"""A file of the owner's gives one sentence, and takes no more time than its size explains."""
+"""A file of the owner's gives one message, and takes no more time than its size explains."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nodeagent.spec import engine_options, spec
 LARGER = 8  # times as large
 # Of the times, which differ by a half from run to run; what grows with the square takes 64 times.
 MAX_TIMES = 4 * LARGER
-LONGEST = 300  # characters of what is wrong
+MAX_LENGTH = 300  # characters of what is wrong
 
 
 def options(text: str) -> str:
@@ -87,6 +87,6 @@ def seconds(read: Read, text: str) -> float:
 def test_the_time_grows_with_the_size_alone(name: str) -> None:
     read, size, text_of = FILES[name]
     small, large = text_of(size), text_of(LARGER * size)
-    assert len(read(large)) <= LONGEST
+    assert len(read(large)) <= MAX_LENGTH
     least_s = 0.001  # below it, the clock says little
     assert seconds(read, large) <= MAX_TIMES * max(seconds(read, small), least_s)

@@ -93,7 +93,7 @@ def test_what_was_kept_and_cannot_be_read_is_asked_for_again(text: str) -> None:
     assert node_spec.with_address(spec, host.host).address == "10.10.0.11"
 
 
-def test_a_region_is_told_without_a_private_network() -> None:
+def test_a_region_is_filled_in_without_a_private_network() -> None:
     spec = make_spec(datacenter="metadata:region")
     machine = World().machine(spec, "10.10.0.11")
     machine.metadata.answer = Droplet("nyc3", "")
@@ -115,9 +115,7 @@ def test_nothing_else_is_taken_from_there(line: str) -> None:
         make_spec(**{key: value})
 
 
-def test_an_address_that_comes_beside_the_nodes_own_changes_nothing(
-    machine: Machine, spec: Path, capfd: Out
-) -> None:
+def test_an_additional_address_changes_nothing(machine: Machine, spec: Path, capfd: Out) -> None:
     """keepalived's, with the length of the network: both are what the spec's `address` means."""
     assert main(["apply", "--spec", str(spec)]) == Exit.OK
     before = dict(machine.files.texts)

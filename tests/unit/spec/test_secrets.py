@@ -1,4 +1,4 @@
-"""The secrets file: read back as written; what is wrong is one sentence, and shows no secret."""
+"""The secrets file: read back as written; what is wrong is one message, and shows no secret."""
 
 from __future__ import annotations
 
@@ -137,18 +137,18 @@ def changed(good: Secret, changes: dict[str, object]) -> str:
     return json.dumps({key: value for key, value in data.items() if value is not None})
 
 
-CANARY = "Q0FOQVJZ"  # what no sentence may show
+CANARY = "Q0FOQVJZ"  # what no message may show
 
 
 def values_of(text: str) -> Iterator[str]:
-    """Everything in a file that a sentence must not repeat: pieces of its values."""
+    """Everything in a file that a message must not repeat: pieces of its values."""
     for value in re.findall(r'"([^"]{8,})"', text):
         if not re.fullmatch(r"[a-z_]+", value):
             yield from (value[start : start + 8] for start in range(0, len(value) - 7, 4))
 
 
-def sentence(text: str, role: Role) -> str:
-    """The one sentence of what is wrong, which shows nothing of the file."""
+def error_message(text: str, role: Role) -> str:
+    """The one message about what is wrong, which shows nothing of the file."""
     with pytest.raises(SpecError) as caught:
         secrets.parse(text, "s.json", role, PKI)
     assert caught.value.exit_code == Exit.BAD_SPEC
@@ -410,13 +410,13 @@ WRONG_WORKER = [
 
 
 @pytest.mark.parametrize(("text", "expected"), WRONG_SERVER)
-def test_each_mistake_in_a_servers_file_has_its_sentence(text: str, expected: str) -> None:
-    assert sentence(text, "server") == expected
+def test_each_mistake_in_a_servers_file_has_its_message(text: str, expected: str) -> None:
+    assert error_message(text, "server") == expected
 
 
 @pytest.mark.parametrize(("text", "expected"), WRONG_WORKER)
-def test_each_mistake_in_a_workers_file_has_its_sentence(text: str, expected: str) -> None:
-    assert sentence(text, "worker") == expected
+def test_each_mistake_in_a_workers_file_has_its_message(text: str, expected: str) -> None:
+    assert error_message(text, "worker") == expected
 
 
 @pytest.mark.parametrize(
@@ -430,7 +430,7 @@ def test_each_mistake_in_a_workers_file_has_its_sentence(text: str, expected: st
     ],
 )
 def test_what_is_no_json_is_named_with_its_line(text: str, line: int) -> None:
-    message = sentence(text, "server")  # in whatever words this Python has for it
+    message = error_message(text, "server")  # in whatever wording this Python has for it
     assert message.startswith(f"s.json:{line}: is not JSON: ")
     assert message.endswith(f" ({MADE})")
 
@@ -459,17 +459,17 @@ def test_a_copy_in_another_encoding_holds_the_same_keys(encoding: str) -> None:
 )
 def test_a_damaged_copy_is_to_be_copied_again(data: bytes, fault: str) -> None:
     """Never to be made anew: other keys fit no cluster that runs."""
-    assert sentence(as_read(data), "server") == f"s.json: {fault} ({MADE})"
-    assert sentence(as_read(data), "worker") == f"s.json: {fault} ({MADE_FOR_WORKERS})"
+    assert error_message(as_read(data), "server") == f"s.json: {fault} ({MADE})"
+    assert error_message(as_read(data), "worker") == f"s.json: {fault} ({MADE_FOR_WORKERS})"
 
 
 def test_a_file_of_brackets_alone_is_a_mistake_like_any_other() -> None:
     """Python's parser gives up on it with another error than on other texts."""
-    assert "s.json" in sentence("[" * 100_000, "server")
+    assert "s.json" in error_message("[" * 100_000, "server")
 
 
 def test_any_damage_is_a_mistake_or_no_change_of_what_is_secret() -> None:
-    """Whatever bytes are altered: the same secrets, or one sentence that shows nothing of them."""
+    """Whatever bytes are altered: the same secrets, or one message that shows nothing of them."""
     chance = random.Random(2016)
     refused = 0
     for _ in range(400):
@@ -567,7 +567,7 @@ def test_brackets_without_end_are_no_request_and_no_end_of_the_program() -> None
     assert Request.parse("[" * 100_000) is None
 
 
-def test_an_id_names_a_token_and_does_not_tell_it() -> None:
+def test_an_id_names_a_token_and_does_not_reveal_it() -> None:
     one, other = request_id(Secret("one")), request_id(Secret("other"))
     assert one == request_id(Secret("one")) != other
     assert re.fullmatch("[0-9a-f]{16}", one)
@@ -581,6 +581,6 @@ def test_secrets_show_themselves_nowhere() -> None:
         assert "PRIVATE KEY" not in shown
 
 
-def test_the_types_are_told_apart() -> None:
+def test_the_types_are_distinguished() -> None:
     assert isinstance(SERVER, ServerSecrets)
     assert isinstance(WORKER, WorkerSecrets)

@@ -1,4 +1,4 @@
-"""The spec: what is wrong is named in one exact sentence, and the published schema agrees."""
+"""The spec: what is wrong is named in one exact message, and the published schema agrees."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def changed(line: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
         pytest.param(
             "", "node.yaml: is empty; a mapping of keys to values is needed", id="empty-file"
@@ -92,12 +92,13 @@ def changed(line: str) -> str:
         ),
         pytest.param(
             GOOD + "consul: &c [*c]\n",
-            "node.yaml:7: the anchor c has no place in a spec",
+            "node.yaml:7: the anchor c is not allowed in a spec",
             id="an-alias-to-itself",
         ),
         pytest.param(
             GOOD + "datacenter: !!python/object:os.system nyc3\n",
-            "node.yaml:7: the tag tag:yaml.org,2002:python/object:os.system has no place in a spec",
+            "node.yaml:7: the tag tag:yaml.org,2002:python/object:os.system "
+            "is not allowed in a spec",
             id="a-python-object",
         ),
         pytest.param(
@@ -324,13 +325,12 @@ def changed(line: str) -> str:
         ),
         pytest.param(
             GOOD + "swarm: {archive: /srv/swarm.tar}\n",
-            "node.yaml:7: swarm.archive: needs swarm.sha256 beside it (sha256sum /srv/swarm.tar)",
+            "node.yaml:7: swarm.archive: needs swarm.sha256 as well (sha256sum /srv/swarm.tar)",
             id="swarms-archive-without-its-digest",
         ),
         pytest.param(
             GOOD + f"swarm: {{sha256: {'a' * 64}}}\n",
-            "node.yaml:7: swarm.sha256: needs swarm.archive beside it "
-            "(name the file it belongs to)",
+            "node.yaml:7: swarm.sha256: needs swarm.archive as well (name the file it belongs to)",
             id="swarms-digest-without-its-archive",
         ),
         pytest.param(
@@ -347,8 +347,7 @@ def changed(line: str) -> str:
         ),
         pytest.param(
             GOOD + "consul: {archive: /srv/consul.tar}\n",
-            "node.yaml:7: consul.archive: needs consul.sha256 beside it "
-            "(sha256sum /srv/consul.tar)",
+            "node.yaml:7: consul.archive: needs consul.sha256 as well (sha256sum /srv/consul.tar)",
             id="an-archive-without-its-digest",
         ),
         pytest.param(
@@ -374,11 +373,11 @@ def changed(line: str) -> str:
         ),
     ],
 )
-def test_each_mistake_has_its_sentence(text: str, sentence: str) -> None:
-    assert problems(text) == [sentence]
+def test_each_mistake_has_its_message(text: str, message: str) -> None:
+    assert problems(text) == [message]
 
 
-def test_every_line_without_its_space_is_told_at_once() -> None:
+def test_every_line_without_its_space_is_reported_at_once() -> None:
     assert problems("cluster:demo\n\n# three\nservers:3\naddress: eth1\n") == [
         "node.yaml:1: is not YAML: a space is missing behind `cluster:`",
         "node.yaml:4: is not YAML: a space is missing behind `servers:`",
@@ -395,7 +394,7 @@ def test_a_no_break_space_in_a_label_or_a_comment_is_no_mistake() -> None:
     ("lines", "join"),
     [
         pytest.param("join: 10.10.0.11", ("10.10.0.11",), id="an-address"),
-        pytest.param("join: provider=aws tag=x", ("provider=aws tag=x",), id="a-providers-words"),
+        pytest.param("join: provider=aws tag=x", ("provider=aws tag=x",), id="an-auto-join-string"),
     ],
 )
 def test_a_single_server_to_join_needs_no_brackets(lines: str, join: tuple[str, ...]) -> None:
@@ -422,7 +421,7 @@ def test_a_digest_is_taken_as_people_copy_it(digest: str) -> None:
     assert node.consul.sha256 == "ab" * 32
 
 
-def test_all_mistakes_are_told_at_once() -> None:
+def test_all_mistakes_are_reported_at_once() -> None:
     text = "cluster: Demo\nrole: boss\nservers: 3\naddress: eth1\nsecurity: off\nengin: {}\n"
     assert [line.split(" ")[1] for line in problems(text)] == ["cluster:", "role:", "engin:"]
     with pytest.raises(SpecError) as caught:
@@ -432,7 +431,7 @@ def test_all_mistakes_are_told_at_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "sentence"),
+    ("make", "message"),
     [
         pytest.param(
             lambda path: path.unlink(missing_ok=True),
@@ -463,18 +462,18 @@ def test_all_mistakes_are_told_at_once() -> None:
     ],
 )
 def test_a_file_that_cannot_be_read_is_a_wrong_spec(
-    make: Any, sentence: str, tmp_path: Path
+    make: Any, message: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "node.yaml"
     make(path)
     with pytest.raises(SpecError) as caught:
         spec.load(path, Spec)
-    assert str(caught.value) == f"{path}: {sentence}"
+    assert str(caught.value) == f"{path}: {message}"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_an_encoding_that_the_file_tells_is_no_mistake(encoding: str, tmp_path: Path) -> None:
-    """PowerShell's `>` writes UTF-16 with its mark, and some editors begin UTF-8 with one."""
+def test_an_encoding_that_the_file_declares_is_no_mistake(encoding: str, tmp_path: Path) -> None:
+    """PowerShell's `>` writes UTF-16 with a byte-order mark; some editors do so for UTF-8."""
     path = tmp_path / "node.yaml"
     path.write_bytes(GOOD.replace("cluster: demo", "cluster: demo  # Zürich").encode(encoding))
     assert spec.load(path, Spec).cluster == "demo"
