@@ -1,1 +1,1 @@
-"""What an operator does to a node or a cluster, from installing it to recovering it."""
+"""The operations that an operator runs on a node or a cluster, from installation to recovery."""

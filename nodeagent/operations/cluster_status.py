@@ -1,11 +1,12 @@
-"""How every node of the cluster stands, for `nodeagent status --cluster`.
+"""Collects the state of every node of the cluster, for `nodeagent status --cluster`.
 
 Each agent registers the service `nodeagent` in Consul, and the output of that service's check is
-the sentence which `nodeagent status` shows on the node. Consul adds when such a report is overdue,
-and gossip knows who is a member. So any node can tell how all of them stand, without a token of its
-own and without reaching them.
+the status line that `nodeagent status` shows on the node. Consul notes when that report is overdue,
+and gossip knows which nodes are members. So any node can report on all of them, without a token of
+its own and without contacting them.
 
-Root on a worker writes what Consul has of that worker, so all of it is made plain words.
+Root on a worker controls what Consul has about that worker, so all of it is reduced to printable
+text on one line.
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ from nodeagent.machine.terminal_text import one_line, one_line_each
 from nodeagent.machine.versions import numbers
 from nodeagent.steps.records.backup_records import Summary
 
-HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
-# Stale answers are a server's own, and come without a leader, too.
-MEMBERS = f"{HTTP}/health/state/any?stale&filter=CheckID%3D%3DserfHealth"
-AGENTS = f"{HTTP}/health/service/{NODE_SERVICE}?stale"
-SERVICES = f"{HTTP}/catalog/services?stale"
-CRITICAL = f"{HTTP}/health/state/critical?stale"
-TIMEOUT_S = 1.0  # of each question
+CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
+# With `stale`, any server answers from its own data, even without a leader.
+MEMBERS_URL = f"{CONSUL_API}/health/state/any?stale&filter=CheckID%3D%3DserfHealth"
+AGENTS_URL = f"{CONSUL_API}/health/service/{NODE_SERVICE}?stale"
+SERVICES_URL = f"{CONSUL_API}/catalog/services?stale"
+CRITICAL_CHECKS_URL = f"{CONSUL_API}/health/state/critical?stale"
+TIMEOUT_S = 1.0  # for each request
 MAX_CHARACTERS = 20  # of a role, a version and a build
-LONGEST_REPORT = 4096  # Consul cuts what an agent reports there, and no other registration
+MAX_REPORT_LENGTH = 4096  # Consul truncates a TTL check's output to this, but not other output
 # What Consul puts before the output of a check whose last report is too old.
-EXPIRED = re.compile(r"TTL expired(?: \(last output before timeout follows\): )?")
-# A node's state here, and the state of a step that has the same mark in the table.
-STATES = {
+TTL_EXPIRED_PREFIX = re.compile(r"TTL expired(?: \(last output before timeout follows\): )?")
+# A node's state here, and the step state whose symbol the table shows for it.
+STEP_STATE_BY_NODE_STATE = {
     "ready": "done",
     "paused": "due",
     "blocked": "blocked",
@@ -49,36 +50,36 @@ STATES = {
 
 
 def read(probes: Probes) -> JsonObject:
-    """Return how every node stands, as `--json` prints it (docs/cluster.schema.json).
+    """Return the state of every node, as `--json` prints it (docs/cluster.schema.json).
 
-    Without an answer from Consul there are no nodes in it, and `sentence` says why.
+    If Consul does not answer, the list of nodes is empty, and the key `sentence` says why.
     """
     nodes: list[JsonObject] = []
     services: list[JsonObject] = []
     try:
-        members, has_leader = _ask(probes, MEMBERS)
-        agents, _ = _ask(probes, AGENTS)
-        names, _ = _ask(probes, SERVICES)
-        critical_checks, _ = _ask(probes, CRITICAL)
+        members, has_leader = _get_from_consul(probes, MEMBERS_URL)
+        agents, _ = _get_from_consul(probes, AGENTS_URL)
+        names, _ = _get_from_consul(probes, SERVICES_URL)
+        critical_checks, _ = _get_from_consul(probes, CRITICAL_CHECKS_URL)
     except HostError as error:
-        sentence = (
+        message = (
             f"Consul does not report the nodes' states: {error.cause}; sudo nodeagent diagnose"
         )
     else:
-        nodes = _nodes(members, agents)
-        services = _services(names, critical_checks)
-        sentence = _summary(nodes, has_leader)
+        nodes = _node_entries(members, agents)
+        services = _service_entries(names, critical_checks)
+        message = _summary(nodes, has_leader)
     return {
         "schema_version": SCHEMA_VERSION,
-        "sentence": one_line(sentence),
+        "sentence": one_line(message),
         "nodes": one_line_each(nodes),
         "services": one_line_each(services),
-        "backups": one_line_each(_backups(probes)),
+        "backups": one_line_each(_backup_summary(probes)),
     }
 
 
-def _backups(probes: Probes) -> JsonObject | None:
-    """What this node's agent has last heard of the backups; None before it was first ready."""
+def _backup_summary(probes: Probes) -> JsonObject | None:
+    """Return this agent's latest summary of the backups; None before the node was first ready."""
     try:
         summary = Summary.parse(probes.read(str(paths.BACKUP_SUMMARY)))
     except (HostError, OSError):
@@ -92,16 +93,18 @@ def _backups(probes: Probes) -> JsonObject | None:
     }
 
 
-def _ask(probes: Probes, url: str) -> tuple[Any, bool]:
-    """The answer, and whether Consul has a leader."""
+def _get_from_consul(probes: Probes, url: str) -> tuple[Any, bool]:
+    """Return Consul's response body, and whether Consul has a leader."""
     answer = probes.get(url, timeout_s=TIMEOUT_S)
     if answer.status != 200:
         raise HostError("ask", "Consul", f"{answer.status} {answer.body}")
     return answer.body, answer.headers.get("x-consul-knownleader") != "false"
 
 
-def _services(names: Iterable[str], critical_checks: Iterable[JsonObject]) -> list[JsonObject]:
-    """The entries of `services`: those that people run, by name."""
+def _service_entries(
+    names: Iterable[str], critical_checks: Iterable[JsonObject]
+) -> list[JsonObject]:
+    """Return the entries of `services`: the users' services, sorted by name."""
     critical = {check["ServiceName"] for check in critical_checks}
     return [
         {"name": name, "is_critical": name in critical}
@@ -110,7 +113,7 @@ def _services(names: Iterable[str], critical_checks: Iterable[JsonObject]) -> li
 
 
 def _summary(nodes: list[JsonObject], has_leader: bool) -> str:
-    """The line above the table: who is missing, and whose release is older than the newest one."""
+    """Return the line above the table: how many nodes are ready, missing, or on an old release."""
     ready_count = 0
     missing = []
     old = []
@@ -128,14 +131,14 @@ def _summary(nodes: list[JsonObject], has_leader: bool) -> str:
         parts.append(f"missing: {', '.join(missing)}")
     if old:
         parts.append(f"old: {', '.join(old)}")
-    parts += _other_builds(nodes)
+    parts += _describe_differing_builds(nodes)
     if not has_leader:
         parts.append("Consul has no leader; these are the last known states")
     return "; ".join(parts)
 
 
-def _other_builds(nodes: list[JsonObject]) -> list[str]:
-    """Words for nodes of the newest version whose builds differ: `updates` leaves them so."""
+def _describe_differing_builds(nodes: list[JsonObject]) -> list[str]:
+    """Name the nodes on the newest version whose builds differ; `updates` does not align them."""
     newest = [node for node in nodes if node["build"] and not node["is_old"]]
     counts = Counter(node["build"] for node in newest)
     if len(counts) < 2:
@@ -145,8 +148,8 @@ def _other_builds(nodes: list[JsonObject]) -> list[str]:
     return [f"builds differ from {usual}: {', '.join(others)}"]
 
 
-def _nodes(members: list[JsonObject], agents: list[JsonObject]) -> list[JsonObject]:
-    """The entries of `nodes`, by role and name; those whose role is not known are the last."""
+def _node_entries(members: list[JsonObject], agents: list[JsonObject]) -> list[JsonObject]:
+    """Return the entries of `nodes`, sorted by role and name; unknown roles come last."""
     agent_by_name = {}
     for agent in agents:
         # Any worker can register more services of this name, on any node.
@@ -156,7 +159,7 @@ def _nodes(members: list[JsonObject], agents: list[JsonObject]) -> list[JsonObje
     for member in members:
         name = member["Node"]
         is_alive = member["Status"] == "passing"
-        nodes.append(_node(name, is_alive, agent_by_name.get(name)))
+        nodes.append(_node_entry(name, is_alive, agent_by_name.get(name)))
 
     newest = max((numbers(node["version"]) for node in nodes), default=())
     for node in nodes:
@@ -172,8 +175,8 @@ def _role_and_name(node: JsonObject) -> tuple[str, str]:
     return role, node["name"]
 
 
-def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
-    """One entry of `nodes`; `agent` is what its agent has registered, None if it has not yet."""
+def _node_entry(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
+    """Return one entry of `nodes`; `agent` is its agent's registration, None if there is none."""
     address = ""
     role = ""
     version = ""
@@ -187,8 +190,8 @@ def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
         role = first_tag[:MAX_CHARACTERS]
         version = meta.get("version", "")[:MAX_CHARACTERS]
         build = meta.get("build", "")[:MAX_CHARACTERS]
-        report = _report(agent)[:LONGEST_REPORT]
-    state, sentence = _standing(is_alive, report)
+        report = _last_report(agent)[:MAX_REPORT_LENGTH]
+    state, message = _state_and_message(is_alive, report)
     return {
         "name": name,
         "address": address,
@@ -196,12 +199,12 @@ def _node(name: str, is_alive: bool, agent: JsonObject | None) -> JsonObject:
         "version": version,
         "build": build,
         "state": state,
-        "sentence": sentence,
+        "sentence": message,
     }
 
 
-def _report(agent: JsonObject) -> str:
-    """What the agent has said last, with what Consul puts before it; "" if it has said nothing."""
+def _last_report(agent: JsonObject) -> str:
+    """Return the agent's last report, including any prefix from Consul; "" if there is none."""
     check_id = f"service:{service_id(NODE_SERVICE)}"
     for check in agent["Checks"] or ():
         if check["CheckID"] == check_id:
@@ -209,48 +212,51 @@ def _report(agent: JsonObject) -> str:
     return ""
 
 
-def _standing(is_alive: bool, report: str) -> tuple[str, str]:
-    """A node's state, and the sentence that the table shows beside it."""
-    last_report = EXPIRED.sub("", report)
+def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
+    """Return a node's state, and the message that the table shows next to it."""
+    last_report = TTL_EXPIRED_PREFIX.sub("", report)
     is_overdue = last_report != report
-    last_words = ""
+    last_status = ""
     if last_report:
-        last_words = f"; its last status was: {last_report}"
+        last_status = f"; its last status was: {last_report}"
     if not is_alive:
-        return "missing", f"the others do not reach it{last_words}"
+        return "missing", f"the others do not reach it{last_status}"
     if is_overdue:
-        return "silent", f"its agent is silent{last_words}"
+        return "silent", f"its agent is silent{last_status}"
     if not report:
         return "starting", "its agent has not reported its status yet"
 
+    # The check's output is all that Consul has of a status. Agents of all releases begin it with
+    # the state, so these words are a protocol and cannot be reworded.
     first_word = re.split(r"\W", report)[0]
     if first_word in ("ready", "paused", "blocked"):
         return first_word, report
     return "waiting", report
 
 
-def text(fleet: JsonObject, columns: int) -> str:
-    """Return what `read` found as a table for a terminal `columns` wide."""
-    lines = paragraph(fleet["sentence"], columns)
-    nodes = fleet["nodes"]
-    longest = max((len(node["name"]) for node in nodes), default=0)
-    widest = max(columns - 52, 8)  # leaves 26: a Swarm's id
-    width = min(longest, widest)
+def format_table(cluster: JsonObject, columns: int) -> str:
+    """Return the result of `read` as a table for a terminal `columns` wide."""
+    lines = paragraph(cluster["sentence"], columns)
+    nodes = cluster["nodes"]
+    max_name_length = max((len(node["name"]) for node in nodes), default=0)
+    max_width = max(columns - 52, 8)  # leaves 26 columns, enough for a Swarm's id
+    width = min(max_name_length, max_width)
     for node in nodes:
         name = node["name"]
         role = node["role"]
         state = node["state"]
-        mark = MARKS[STATES[state]]
+        symbol = MARKS[STEP_STATE_BY_NODE_STATE[state]]
         if len(name) > width:  # machines are numbered at the end
             name = f"…{name[1 - width :]}"
-        head = f"  {mark}  {name:{width}}  {role:6}  {state:8}  "
-        sentence = re.sub(rf"^{state}(: | at )", "", node["sentence"])  # the state stands before it
-        lines += wrapped(head, sentence, "", columns)
-    services = fleet["services"]
+        head = f"  {symbol}  {name:{width}}  {role:6}  {state:8}  "
+        # The state has its own column.
+        message = re.sub(rf"^{state}(: | at )", "", node["sentence"])
+        lines += wrapped(head, message, "", columns)
+    services = cluster["services"]
     if services:
         critical = [service["name"] for service in services if service["is_critical"]]
         tail = f"; critical on some node: {', '.join(critical)}" if critical else ""
         lines += paragraph(f"services: {len(services)}{tail}; see nodeagent services", columns)
-    if fleet["backups"]:
-        lines += paragraph(f"backups: {fleet['backups']['sentence']}", columns)
+    if cluster["backups"]:
+        lines += paragraph(f"backups: {cluster['backups']['sentence']}", columns)
     return "\n".join(lines) + "\n"

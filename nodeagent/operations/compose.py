@@ -1,8 +1,8 @@
-"""Print what nodeagent runs on this node as a docker-compose.yml.
+"""Renders what nodeagent runs on this node as a docker-compose.yml.
 
-It is made from what the System Engine says of its containers, not from the spec, so it shows how
-they really run. Where systemd runs Consul, it shows the container that would do the same. Nothing
-reads the file; it is for people who want to see or to rebuild the setup.
+It is generated from the System Engine's description of its containers, not from the spec, so it
+shows how they really run. Where systemd runs Consul, it shows the container that would do the same.
+Nothing reads the file; it is for people who want to see or to rebuild the setup.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 
 TIMEOUT_S = 5.0  # for each of the Engine's answers
-HEAD_OF_UNIT = f"""\
+HEADER_FOR_UNIT = f"""\
 # systemd runs Consul on this node ({paths.CONSUL_UNIT}). This container would do the same.
 """
-HEAD = f"""\
+HEADER = f"""\
 # This node's service containers, as they run: nodeagent compose.
-# DOCKER_HOST=unix://{paths.SYSTEM_ENGINE_SOCKET} is where. It holds no secret: a variable
-# without a value gets its own from where docker compose is run.
+# They run in DOCKER_HOST=unix://{paths.SYSTEM_ENGINE_SOCKET}. This file holds no secret:
+# a variable without a value is taken from the environment of docker compose.
 """
 
 
-def read(probes: Probes) -> list[JsonObject]:
+def inspect_containers(probes: Probes) -> list[JsonObject]:
     """Return what `docker inspect` would show of each running container of the System Engine.
 
     Raises HostError when that Engine does not answer.
     """
     containers = []
-    for running in _ask(probes, "/containers/json"):
+    for running in _get_from_system_engine(probes, "/containers/json"):
         container_id = running["Id"]
-        containers.append(_ask(probes, f"/containers/{container_id}/json"))
+        containers.append(_get_from_system_engine(probes, f"/containers/{container_id}/json"))
     return containers
 
 
-def _ask(probes: Probes, request: str) -> Any:
+def _get_from_system_engine(probes: Probes, request: str) -> Any:
     """Return the System Engine's answer to a GET request, decoded."""
     url = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:{request}"
     try:
@@ -55,13 +55,13 @@ def _ask(probes: Probes, request: str) -> Any:
 
 
 def render(containers: Sequence[JsonObject]) -> str:
-    """Return the text of the file, for containers as `read` returns them."""
+    """Return the text of the file, for containers as `inspect_containers` returns them."""
     services = {}
     for container in containers:
-        name = _name(container)
-        services[name] = _service(container)
+        name = _container_name(container)
+        services[name] = _compose_service(container)
     compose_file = {"services": services}
-    return HEAD + yaml.safe_dump(compose_file, sort_keys=False, width=100)
+    return HEADER + yaml.safe_dump(compose_file, sort_keys=False, width=100)
 
 
 def render_unit(image: str) -> str:
@@ -81,20 +81,20 @@ def render_unit(image: str) -> str:
         "user": "0",
     }
     compose_file = {"services": {"consul": service}}
-    return HEAD_OF_UNIT + yaml.safe_dump(compose_file, sort_keys=False, width=100)
+    return HEADER_FOR_UNIT + yaml.safe_dump(compose_file, sort_keys=False, width=100)
 
 
-def _name(container: JsonObject) -> str:
+def _container_name(container: JsonObject) -> str:
     name = str(container["Name"])
     return name.removeprefix("/")
 
 
-def _service(container: JsonObject) -> JsonObject:
-    """Return a container in the words of Compose, without what it does not have."""
+def _compose_service(container: JsonObject) -> JsonObject:
+    """Return a container as a Compose service, without its empty settings."""
     config = container["Config"]
     host = container["HostConfig"]
     service = {
-        "container_name": _name(container),
+        "container_name": _container_name(container),
         "image": config["Image"],
         "entrypoint": config["Entrypoint"],
         "command": config["Cmd"],

@@ -1,9 +1,9 @@
-"""Remove nodeagent from a machine, and give its owner's files back as they were before.
+"""Removes nodeagent from a machine, and restores the owner's files to their original state.
 
-The steps know what they changed, so `reset` has each take it back (`Step.undo`). Before that it
-stops what runs in the Engines, and afterwards it removes the program's own files. They hold the
-owner's originals, so they stay if a step could not take back its part. The program itself goes
-last: until then the command can be repeated, after a kill for example.
+The steps know what they changed, so `reset` has each of them revert its changes (`Step.undo`).
+Before that it stops what runs in the Engines, and afterwards it removes the program's own files.
+Those include the owner's originals, so they stay if a step could not revert its changes. The
+program itself is removed last, so until then the command can be repeated, for example after a kill.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from nodeagent.steps.swarm import mode
 log = logging.getLogger(__name__)
 
 # The program makes these where they are missing. They are removed if nothing else is in them.
-_DIRECTORIES = (
+_DIRECTORIES_TO_PRUNE = (
     paths.ENGINE_DROP_IN.parent,
     paths.SYSTEM_ENGINE_DROP_IN.parent,
     paths.CONSUL_DROP_IN.parent,
@@ -58,7 +58,7 @@ _CONTAINERS = (
     consul_config.CONTAINER,
 )
 # All that is below these is the program's.
-_TREES = (
+_OWN_DIRECTORIES = (
     paths.SYSTEM_ENGINE_SOCKET.parent,
     paths.STATE,
     paths.SPEC.parent,
@@ -67,10 +67,10 @@ _TREES = (
 
 
 def losses(host: Host) -> dict[str, str]:
-    """Return what somebody may need of this node's state.
+    """Return what a reset would destroy that somebody may still need.
 
-    The keys are sentences that say so, with what to do first. The values are the options of `reset`
-    that allow the loss.
+    The keys are messages that describe a loss and what to do first. The values are the options of
+    `reset` that allow the loss.
     """
     options = {}
     if host.files.exists(paths.IDENTITY) and not is_adopted(host):
@@ -88,12 +88,12 @@ def losses(host: Host) -> dict[str, str]:
     return options
 
 
-def check(host: Host, *, force: bool, drop_secrets: bool) -> None:
-    """Raise RefusedError when something would be lost that the options do not allow to lose."""
+def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
+    """Raise RefusedError if a reset would cause a loss that the given options do not allow."""
     has_spec = host.files.read(paths.SPEC) is not None
     if not has_spec and host.files.exists(paths.ENGINE_RECORD):
         raise RefusedError(
-            f"{paths.SPEC} is missing, without which the owner's files cannot be given back"
+            f"{paths.SPEC} is missing, without which the owner's files cannot be restored"
         )
     is_given = {"--force": force, "--drop-secrets": drop_secrets}
     option_by_loss = losses(host)
@@ -106,7 +106,7 @@ def check(host: Host, *, force: bool, drop_secrets: bool) -> None:
 
 
 def reset(host: Host, progress: Progress, apply: Apply = apply_change) -> Cycle:
-    """Remove all of nodeagent, and return how far each step could give back the owner's files.
+    """Remove all of nodeagent, and return the result of each step's `undo`.
 
     Unless that cycle is ready, the program and its files are still there. Raises HostError when
     something outside fails, and SpecError when the spec is wrong: the steps need it to know what
@@ -115,7 +115,7 @@ def reset(host: Host, progress: Progress, apply: Apply = apply_change) -> Cycle:
     for change in from_engines(host):
         apply(change, host)
     try:
-        for change in _images(host):
+        for change in _image_removals(host):
             apply(change, host)
     except HostError as error:  # such as on a machine whose Docker was removed
         log.warning("images may be left in containerd (ctr -n nodeagent images ls): %s", error)
@@ -125,11 +125,11 @@ def reset(host: Host, progress: Progress, apply: Apply = apply_change) -> Cycle:
     if spec_text is not None:
         written = spec.parse(spec_text, str(paths.SPEC), Spec)
         # Consul has been removed by now, so it does not matter what ran it.
-        node = departure_state.out_of_classic(NodeSpec(node_spec.with_address(written, host)))
-        node = replace(node, updates=spec.Updates())  # whose turn it is, nobody can say any more
+        node = departure_state.as_native_spec(NodeSpec(node_spec.with_address(written, host)))
+        node = replace(node, updates=spec.Updates())  # there are no servers to assign update slots
         cycle = undo_steps(node, host, STEPS, progress, apply)
     if cycle.is_ready:
-        for change in _own_files(host):
+        for change in _own_file_removals(host):
             apply(change, host)
     return cycle
 
@@ -158,7 +158,7 @@ def _is_in_the_clusters_swarm(host: Host) -> bool:
     info = host.engine.info()
     if info is None or info.swarm.state == "inactive" or is_adopted(host):
         return False
-    return departure_state.is_registered(host, info.swarm)
+    return departure_state.is_registered_in_consul(host, info.swarm)
 
 
 def is_adopted(host: Host) -> bool:
@@ -166,11 +166,12 @@ def is_adopted(host: Host) -> bool:
     return host.files.exists(paths.ADOPTED)
 
 
-def _images(host: Host) -> list[Change]:
-    """Remove the System Engine's images, which containerd may keep outside its data.
+def _image_removals(host: Host) -> list[Change]:
+    """Return the changes that remove the System Engine's images, which containerd may store.
 
-    That needs the Engine, and where systemd runs Consul it is off. Then it has what an older
-    release has left in it, which starts with it.
+    They are then outside the Engine's data directory, and removing them needs a running Engine.
+    Where systemd runs Consul, the System Engine is stopped. Starting it also starts any containers
+    that an older release has left in it, so those are removed first.
     """
     unit_file = paths.UNITS / paths.SYSTEM_ENGINE_UNIT
     if not host.files.exists(unit_file):
@@ -183,11 +184,11 @@ def _images(host: Host) -> list[Change]:
     return [StartUnit(paths.SYSTEM_ENGINE_UNIT), *containers, RemoveImages()]
 
 
-def _own_files(host: Host) -> list[Change]:
+def _own_file_removals(host: Host) -> list[Change]:
     """Remove what the program and its installation have put on this machine, itself last."""
     changes: list[Change] = []
-    changes += host_firewall.closings(host)
-    changes += _units(host)
+    changes += host_firewall.changes_to_close(host)
+    changes += _unit_removals(host)
     for path in paths.SHELL_FILES:
         if host.files.exists(path):
             changes.append(RemoveFile(path))
@@ -202,10 +203,11 @@ def _own_files(host: Host) -> list[Change]:
         RemoveTree(mode.data_root(host) / BESIDE),
         RemoveTree(paths.ENGINE_KEY.parent / BESIDE),
     ]
-    # Before the record of an adoption goes: by these, a second run would leave the owner's Swarm.
+    # Remove Consul's data before the adoption record. With only the registrations left, a second
+    # run would leave the owner's Swarm.
     changes.append(RemoveTree(paths.CONSUL_DATA))
-    changes += [RemoveTree(path) for path in _TREES]
-    changes += [RemoveEmpty(path) for path in _DIRECTORIES]
+    changes += [RemoveTree(path) for path in _OWN_DIRECTORIES]
+    changes += [RemoveIfEmpty(path) for path in _DIRECTORIES_TO_PRUNE]
 
     command = paths.PROGRAM
     if _is_command_ours(host):
@@ -222,11 +224,11 @@ def _is_command_ours(host: Host) -> bool:
     return host.files.read(paths.COMMAND) == launcher
 
 
-def _units(host: Host) -> list[Change]:
+def _unit_removals(host: Host) -> list[Change]:
     """Stop and remove the program's units."""
     data = resources.files("nodeagent") / "data/systemd"
-    # Backwards, so that the System Engine ends before nodeagent-dns.service, whose address its
-    # containers use.
+    # In reverse order, so that the System Engine stops before nodeagent-dns.service, whose address
+    # its containers use.
     names = sorted((unit.name for unit in data.iterdir()), reverse=True)
     disable: list[Change] = []
     remove: list[Change] = []
@@ -267,7 +269,7 @@ class Unmount:
 
 
 @dataclass(frozen=True)
-class RemoveEmpty:
+class RemoveIfEmpty:
     """Remove a directory that the program may have made, unless something is in it."""
 
     path: Path
@@ -284,7 +286,7 @@ class RemoveEmpty:
 class RemoveProgram:
     """Remove the program and its command.
 
-    systemd runs `rm`, so that it comes to its end even if this process is killed.
+    systemd runs `rm`, so that it finishes even if this process is killed.
     """
 
     command: Path  # the link among the machine's commands; PROGRAM if that one is the owner's

@@ -1,13 +1,13 @@
-"""Rotate the keys of a running cluster: spread the new one, use it, then drop the old one.
+"""Rotates the keys of a running cluster: distribute the new key, use it, then drop the old one.
 
-For the keys that derive from the cluster's secrets (gossip, tokens, CA), each of these phases is
-one compare-and-set of the servers' secrets in Consul. The nodes' agents take up what they see there
-and write down its serial; the next phase begins when every node has. So the command may be killed
-at any instant: the cluster works with both keys, and the same command goes on from the phase in
-Consul.
+For the keys that are derived from the cluster's secrets (gossip, tokens, CA), each of these phases
+is one compare-and-set of the servers' secrets in Consul. Each node's agent applies what it finds
+there, and records the serial. The next phase begins when every node has done so. The command can
+therefore be killed at any time: the cluster works with both keys, and the same command continues
+from the phase in Consul.
 
-The Swarm's join tokens are the Swarm's own, and are replaced at once. `forget` takes one node's
-tokens from it.
+The Swarm generates its own join tokens, and they are replaced in one step. `forget` revokes one
+node's tokens.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from nodeagent import paths
 from nodeagent.converge.cluster_changes import PublishSwarm
 from nodeagent.errors import HostError, Secret, UsageError
+from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, KeyringAction, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
@@ -27,10 +28,10 @@ from nodeagent.steps.consul import acl
 from nodeagent.steps.records import kv_keys, swarm_record
 from nodeagent.steps.swarm import members_state
 
-POLL_S = 0.2  # between two looks at what the nodes have written down; each is a few reads
-LONG_S = 10.0  # after which the line about a wait also says what can be done
-PUBLISH_TRIES = 5  # against another server's agent that writes the same record
-WAYS_OUT = (
+POLL_S = 0.2  # between two checks of the nodes' serials; each takes a few reads
+HINT_AFTER_S = 10.0  # after this, the waiting message also says what can be done
+MAX_PUBLISH_ATTEMPTS = 5  # another server's agent may write the same record
+WAITING_HINT = (
     "; nodeagent status --cluster shows who is paused; for nodes that are gone, add --without NODE"
 )
 
@@ -50,31 +51,33 @@ class Rotation:
     def rotate(self, purpose: Purpose) -> None:
         """Replace the key of this purpose on every node, so that the old one is worthless.
 
-        Goes on with a rotation that was interrupted. Raises UsageError while a key of another
-        purpose is being rotated, and HostError when somebody else rotates keys at the same time.
+        Continues a rotation that was interrupted. Raises UsageError while a key of another purpose
+        is being rotated, and HostError when somebody else rotates keys at the same time.
         """
-        current = self._current()
+        current = self._latest_secrets()
         if current.rotating not in ("", purpose):
             raise UsageError(
                 f"the rotation of {current.rotating} is not finished yet: nodeagent secrets rotate "
                 f"{current.rotating}"
             )
         if not current.rotating:
-            current = self._write(current, self._with_new_key(current, purpose))
+            current = self._publish(current, self._with_new_key(current, purpose))
         if current.phase == "spread":
             self._wait_applied(current, f"every node to know the new {purpose} key")
             # Only now: a node that is away when a gossip key is installed does not get it later.
             self._change_keyring("install", current, -1)
-            current = self._write(current, _switched(current))
+            current = self._publish(current, _with_new_key_in_use(current))
         self._change_keyring("use", current, 0)
         self._wait_applied(current, f"every node to use the new {purpose} key")
         self._change_keyring("remove", current, 1)
-        current = self._write(current, _finished(current))
+        current = self._publish(current, _without_old_key(current))
         # A node that is away now has the new key, and forgets the old one when it is back.
-        self._wait_applied(current, f"every node to forget the old {purpose} key", of_all=False)
+        self._wait_applied(
+            current, f"every node to forget the old {purpose} key", include_absent=False
+        )
 
     def rotate_swarm(self) -> None:
-        """Have the Swarm make new join tokens, and publish them: the old ones open nothing now."""
+        """Have the Swarm make new join tokens, and publish them: the old ones become invalid."""
         consul = self.host.consul
         engine = self.host.engine
         keys = swarm_record.Keys.of(self.spec)
@@ -84,7 +87,7 @@ class Rotation:
             raise HostError("publish", "the join tokens", "this cluster has no Swarm yet")
         engine.swarm_rotate_tokens()
         self.say("the Swarm has new join tokens")
-        for _ in range(PUBLISH_TRIES):
+        for _ in range(MAX_PUBLISH_ATTEMPTS):
             publish = PublishSwarm(
                 keys.state,
                 value=state.value,
@@ -103,7 +106,7 @@ class Rotation:
         raise HostError("publish", "the join tokens", "others keep writing the record")
 
     def forget(self, node: str) -> None:
-        """Take a node's tokens from it, so that a machine of this name can ask for others.
+        """Revoke a node's tokens, so that a machine of this name can request new ones.
 
         Raises UsageError where no machine of this name has any.
         """
@@ -118,33 +121,33 @@ class Rotation:
             self.say(str(change))
             change.apply(self.host)
 
-    def _current(self) -> ServerSecrets:
-        """The servers' secrets: this node's, or Consul's when they are newer."""
+    def _latest_secrets(self) -> ServerSecrets:
+        """Return the servers' secrets: this node's, or those in Consul if they are newer."""
         role = self.spec.role
         pki = self.host.pki
         current = secrets.load(paths.SECRETS, role, self.host.files, pki)
-        entry = self._published()
+        entry = self._published_entry()
         if entry is not None:
-            place = f"Consul's {self._key}"
-            published = secrets.parse(entry.value, place, role, pki)
+            source_name = f"Consul's {self._secrets_key}"
+            published = secrets.parse(entry.value, source_name, role, pki)
             if published.serial > current.serial:
                 current = published
         assert isinstance(current, ServerSecrets)
         return current
 
     @property
-    def _key(self) -> str:
-        """Where the servers' secrets stand in Consul, once anything was rotated."""
+    def _secrets_key(self) -> str:
+        """The key in Consul that holds the servers' secrets after the first rotation."""
         keys = kv_keys.Keys(self.spec.key_prefix)
         return keys.state
 
-    def _published(self) -> Entry | None:
-        """Consul's entry of the servers' secrets."""
-        entries = self.host.consul.get(self._key)
-        return entries.get(self._key)
+    def _published_entry(self) -> Entry | None:
+        """Return Consul's entry with the servers' secrets; None before the first rotation."""
+        entries = self.host.consul.get(self._secrets_key)
+        return entries.get(self._secrets_key)
 
     def _with_new_key(self, current: ServerSecrets, purpose: Purpose) -> ServerSecrets:
-        """The same with a second key for this purpose, which nobody uses yet."""
+        """Return the secrets with a second key for this purpose, which nobody uses yet."""
         pki = self.host.pki
         seed_in_use = current.seeds(purpose)[0]
         new_seed = pki.seed()
@@ -161,22 +164,22 @@ class Rotation:
             phase="spread",
         )
 
-    def _write(self, old: ServerSecrets, new: ServerSecrets) -> ServerSecrets:
+    def _publish(self, old: ServerSecrets, new: ServerSecrets) -> ServerSecrets:
         """Put new secrets into Consul, if `old` are still the latest; return them with a serial."""
         new = replace(new, serial=old.serial + 1)
         text = secrets.dump(new).reveal()
-        entry = self._published() or ABSENT
-        op = Op("cas", self._key, text, index=entry.index)
-        # Else others' keys, which came after this command had looked, would be lost.
-        is_latest = self._current().serial <= old.serial
+        entry = self._published_entry() or ABSENT
+        op = Op("cas", self._secrets_key, text, index=entry.index)
+        # Otherwise keys that somebody else wrote after this command read them would be lost.
+        is_latest = self._latest_secrets().serial <= old.serial
         if not (is_latest and self.host.consul.transact(op)):
-            raise HostError("write", self._key, "somebody else is rotating keys now")
+            raise HostError("write", self._secrets_key, "somebody else is rotating keys now")
         return new
 
     def _change_keyring(self, action: KeyringAction, current: ServerSecrets, position: int) -> None:
-        """Do it with the gossip key at this position, on all Consul agents that are there.
+        """Apply the action to the gossip key at this position, on all reachable Consul agents.
 
-        Consul takes gossip keys by such calls alone: it prefers its keyring to its configuration.
+        This is the only way to change gossip keys: Consul prefers its keyring to its configuration.
         """
         if current.rotating != "gossip":
             return
@@ -184,27 +187,25 @@ class Rotation:
         key = secrets.gossip_key(self.host.pki, seeds[position])
         self.host.consul.change_keyring(action, key)
 
-    def _wait_applied(self, current: ServerSecrets, goal: str, *, of_all: bool = True) -> None:
-        """Return when every node uses these secrets; without `of_all`, every one that is there."""
+    def _wait_applied(
+        self, current: ServerSecrets, goal: str, *, include_absent: bool = True
+    ) -> None:
+        """Wait until all nodes use these secrets; absent ones count only if `include_absent`."""
         last_line = ""
-        clock = self.host.clock
-        began_s = clock.monotonic()
-        while True:
-            late_nodes = self._late_nodes(current.serial, of_all=of_all)
-            if not late_nodes:
+        for waited_s in polling.attempts(self.host.clock, interval_s=POLL_S):
+            pending_nodes = self._pending_nodes(current.serial, include_absent=include_absent)
+            if not pending_nodes:
                 self.say(f"done: {goal}")
                 return
-            line = f"waiting for {goal}: {', '.join(late_nodes)}"
-            waited_s = clock.monotonic() - began_s
-            if of_all and waited_s > LONG_S:
-                line += WAYS_OUT
+            line = f"waiting for {goal}: {', '.join(pending_nodes)}"
+            if include_absent and waited_s > HINT_AFTER_S:
+                line += WAITING_HINT
             if line != last_line:
                 self.say(line)
                 last_line = line
-            clock.wait(POLL_S)
 
-    def _late_nodes(self, serial: int, *, of_all: bool) -> list[str]:
-        """The nodes that do not use the secrets with this serial yet, as the line names them."""
+    def _pending_nodes(self, serial: int, *, include_absent: bool) -> list[str]:
+        """Return the nodes that have not applied this serial yet, as the message lists them."""
         consul = self.host.consul
         keys = kv_keys.Keys(self.spec.key_prefix)
         entries = consul.get(self.spec.key_prefix)
@@ -213,24 +214,24 @@ class Rotation:
         is_alive = {member.name: member.alive for member in consul.members()}
         nodes = {*registered, *is_alive}
         nodes.difference_update(self.without)
-        late_nodes = []
+        pending_nodes = []
         for node in sorted(nodes):
             applied = entries.get(keys.applied(node), ABSENT)
             if not is_alive.get(node):
-                if of_all:
-                    late_nodes.append(f"{node} (which is away)")
+                if include_absent:
+                    pending_nodes.append(f"{node} (which is away)")
             elif applied.value != str(serial):
-                late_nodes.append(node)
-        return late_nodes
+                pending_nodes.append(node)
+        return pending_nodes
 
 
 def _with_seeds(current: ServerSecrets, purpose: str, *seeds: Secret) -> SeedsByPurpose:
-    """All purposes' seeds, with these for the one that is being rotated; the first is in use."""
+    """Return all seeds, with these for the purpose that is being rotated; the first is in use."""
     return {**current.rotated, purpose: seeds}
 
 
-def _switched(current: ServerSecrets) -> ServerSecrets:
-    """The same with the new key in use and the old one accepted."""
+def _with_new_key_in_use(current: ServerSecrets) -> ServerSecrets:
+    """Return the secrets with the new key in use, and the old one still accepted."""
     old_seed, new_seed = current.rotated[current.rotating]
     return replace(
         current,
@@ -240,8 +241,8 @@ def _switched(current: ServerSecrets) -> ServerSecrets:
     )
 
 
-def _finished(current: ServerSecrets) -> ServerSecrets:
-    """The same with the new key alone."""
+def _without_old_key(current: ServerSecrets) -> ServerSecrets:
+    """Return the secrets with only the new key."""
     new_seed = current.rotated[current.rotating][0]
     return replace(
         current,

@@ -1,8 +1,8 @@
-"""Which services people run in the cluster and where, for `nodeagent services`.
+"""Lists the users' services in the cluster and where they run, for `nodeagent services`.
 
-Consul tells it to everybody, so this needs no token. It leaves out the services that describe the
-cluster itself. Root on a worker writes what Consul has of that worker's containers, so all of it is
-made plain words.
+Consul lets anybody read this, so no token is needed. The services that describe the cluster itself
+are left out. Root on a worker controls what Consul has about that worker's containers, so all of it
+is reduced to printable text on one line.
 """
 
 from __future__ import annotations
@@ -18,42 +18,47 @@ from nodeagent.machine.model import OWN_SERVICES, JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.terminal_text import one_line_each
 
-HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
-MAX_SHOWN = 80  # characters of a name that is none
-TIMEOUT_S = 5.0  # of each question
-# The state of an instance in Consul, and the state of a step that has the same mark in the table.
-STATES = {"passing": "done", "warning": "waiting", "critical": "failing"}
-# How Consul refuses a name that is no part of a path, such as `a//b` (a redirect to `a/b`), or has
-# control characters. Its catalogue takes any name, from every node.
-NO_NAME = (301, 400)
-NONE = "no container publishes a port; or their nodes have `services: off`, or an older nodeagent"
+CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
+MAX_INVALID_NAME_LENGTH = 80  # characters shown of an invalid service name
+TIMEOUT_S = 5.0  # for each request
+# The state of an instance in Consul, and the step state whose symbol the table shows for it.
+STEP_STATE_BY_HEALTH = {"passing": "done", "warning": "waiting", "critical": "failing"}
+# The HTTP statuses with which Consul rejects a name that cannot be part of a path, such as `a//b`
+# (a redirect to `a/b`), or that has control characters. Its catalogue accepts any name, from any
+# node.
+INVALID_NAME_STATUSES = (301, 400)
+NO_SERVICES_MESSAGE = (
+    "no container publishes a port; or their nodes have `services: off`, or an older nodeagent"
+)
 
 
 def read(probes: Probes) -> JsonObject:
     """Return every service with its instances, as `--json` prints it (docs/services.schema.json).
 
-    A service has no instances where Consul cannot be asked for its name. Raises HostError where
-    Consul does not answer.
+    A service has no instances if Consul rejects a query for its name. Raises HostError where Consul
+    does not answer.
     """
     services = []
-    for name in sorted(_ask(probes, "catalog/services")):
+    for name in sorted(_get_from_consul(probes, "catalog/services")):
         if name in OWN_SERVICES:
             continue
         quoted_name = urllib.parse.quote(name, safe="")
-        entries = _ask(probes, f"health/service/{quoted_name}", refusals=NO_NAME)
+        entries = _get_from_consul(
+            probes, f"health/service/{quoted_name}", refusals=INVALID_NAME_STATUSES
+        )
         instances = []
         for entry in entries or ():
-            if entry["Service"]["Service"] == name:  # Consul finds it in other capitals, too
-                instances.append(_instance(entry))
+            if entry["Service"]["Service"] == name:  # Consul's lookup ignores case
+                instances.append(_instance_entry(entry))
         if instances or entries is None:
             instances.sort(key=lambda instance: instance["place"])
             services.append({"name": name, "instances": instances})
     return {"schema_version": SCHEMA_VERSION, "services": one_line_each(services)}
 
 
-def _ask(probes: Probes, path: str, refusals: tuple[int, ...] = ()) -> Any:
-    """Return Consul's answer; None for one of these refusals."""
-    answer = probes.get(f"{HTTP}/{path}?stale", timeout_s=TIMEOUT_S)  # also without a leader
+def _get_from_consul(probes: Probes, path: str, refusals: tuple[int, ...] = ()) -> Any:
+    """Return Consul's response body; None if the status is one of `refusals`."""
+    answer = probes.get(f"{CONSUL_API}/{path}?stale", timeout_s=TIMEOUT_S)  # also without a leader
     if answer.status in refusals:
         return None
     if answer.status != 200:
@@ -61,7 +66,7 @@ def _ask(probes: Probes, path: str, refusals: tuple[int, ...] = ()) -> Any:
     return answer.body
 
 
-def _instance(entry: JsonObject) -> JsonObject:
+def _instance_entry(entry: JsonObject) -> JsonObject:
     service = entry["Service"]
     meta = section(service, "Meta")
     address = service["Address"] or entry["Node"]["Address"]
@@ -77,10 +82,10 @@ def _instance(entry: JsonObject) -> JsonObject:
 
 
 def text(listed: JsonObject, columns: int) -> str:
-    """Return what `read` found as a table for a terminal `columns` wide."""
+    """Return the result of `read` as a table for a terminal `columns` wide."""
     services = listed["services"]
     if not services:
-        return "\n".join(paragraph(NONE, columns)) + "\n"
+        return "\n".join(paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
     names = [service["name"] for service in services if service["instances"]]
     name_width = min(max(map(len, names), default=0), 24)
     lines = []
@@ -89,15 +94,18 @@ def text(listed: JsonObject, columns: int) -> str:
         if not service["instances"]:
             head = f"  {MARKS['failing']}  "
             lines += wrapped(
-                head, f"{name[:MAX_SHOWN]}: nobody finds a service of this name", "", columns
+                head,
+                f"{name[:MAX_INVALID_NAME_LENGTH]}: nobody finds a service of this name",
+                "",
+                columns,
             )
         for instance in service["instances"]:
-            mark = MARKS[STATES[instance["state"]]]
+            symbol = MARKS[STEP_STATE_BY_HEALTH[instance["state"]]]
             if len(name) > name_width:
                 name = f"{name[: name_width - 1]}…"
-            head = f"  {mark}  {name:{name_width}}  {instance['place']:21}  "
+            head = f"  {symbol}  {name:{name_width}}  {instance['place']:21}  "
             image = instance["image"].rpartition("/")[2]
-            what = f"{instance['node']}  {image}".strip()
-            lines += wrapped(head, what, "", columns)
-            name = ""  # it stands before the first instance alone
+            details = f"{instance['node']}  {image}".strip()
+            lines += wrapped(head, details, "", columns)
+            name = ""  # shown only for the first instance
     return "\n".join(lines) + "\n"

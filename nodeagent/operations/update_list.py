@@ -1,9 +1,12 @@
-"""Which updates are due where, for `nodeagent update`."""
+"""Lists the updates that are due on each node, for `nodeagent update`."""
 
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 from nodeagent import paths
 from nodeagent.agent.status import SCHEMA_VERSION, paragraph
@@ -14,63 +17,102 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.update_records import Work
 from nodeagent.steps.swarm import manage_members
 
-NOW = "sudo nodeagent update --now"
+UPDATE_NOW_COMMAND = "sudo nodeagent update --now"
 
 
-def read(spec: NodeSpec, host: Host) -> JsonObject:
-    """Return what is due and what happens next, as `--json` prints it (docs/update.schema.json).
+class NextAction(NamedTuple):
+    """What happens next, and the command that the operator can run about it."""
 
-    Only servers can read what other nodes have due. Raises HostError where Consul has no leader.
+    message: str
+    command: str = ""
+
+
+@dataclass(frozen=True)
+class UpdateList:
+    """The updates that are due, as this node knows them."""
+
+    node: str  # this machine's host name
+    window: str | None  # as in its spec
+    due_by_node: Mapping[str, Sequence[str]]  # in the order in which the nodes are updated
+    held: Sequence[str]  # updates of this node that are held back until its owner allows them
+    check_error: str  # why this node could not check for updates
+    next_action: NextAction
+    # None on a worker, which cannot read these:
+    updating_node: str | None = None
+    stop_reason: str | None = None  # why the rolling update has stopped
+
+    def as_json(self) -> JsonObject:
+        """Return what `--json` prints (docs/update.schema.json)."""
+        message, command = self.next_action
+        return {
+            "schema_version": SCHEMA_VERSION,
+            "node": self.node,
+            "window": self.window,
+            "sentence": f"{message} {command}" if command else message,
+            "nodes": [{"name": name, "due": list(due)} for name, due in self.due_by_node.items()],
+            "held": list(self.held),
+            "trouble": self.check_error,
+            "turn": self.updating_node,
+            "stopped": self.stop_reason,
+        }
+
+
+def read(spec: NodeSpec, host: Host) -> UpdateList:
+    """Return which updates are due, and what happens next.
+
+    Only servers can read what is due on other nodes. Raises HostError if Consul has no leader.
     """
     own_name = host.network.hostname()
     work = Work.parse(host.files.read(paths.UPDATES))
-    due = {own_name: work.due}
-    sentence = f"the servers say when it is this node's turn; to have it now: {NOW}"
-    turn = None
-    if spec.is_server:
-        state = rolling_update.look(spec, host, manage_members.observe_servers(host))
-        for node in sorted({own_name, *state.reports}, key=partial(rolling_update.order, state)):
-            is_own = node == own_name
-            due.pop(node, None)  # so that the nodes stand in the order of their turns
-            due[node] = work.due if is_own else state.reports[node].due
-        sentence = _next(spec, state)
-        turn = state.turn
-    return {
-        "schema_version": SCHEMA_VERSION,
-        "node": own_name,
-        "window": spec.updates.window,
-        "sentence": sentence,
-        "nodes": [{"name": name, "due": list(updates)} for name, updates in due.items()],
-        "held": list(work.held),
-        "trouble": work.trouble,
-        "turn": turn.node if turn else None,
-        "stopped": turn.trouble if turn else None,
-    }
+    message = "the servers decide when this node is updated; to update it now:"
+    own_list = UpdateList(
+        node=own_name,
+        window=spec.updates.window,
+        due_by_node={own_name: work.due},
+        held=work.held,
+        check_error=work.trouble,
+        next_action=NextAction(message, UPDATE_NOW_COMMAND),
+    )
+    if not spec.is_server:
+        return own_list
+
+    state = rolling_update.look(spec, host, manage_members.observe_servers(host))
+    due_by_node = {}
+    for node in sorted({own_name, *state.reports}, key=partial(rolling_update.order, state)):
+        due_by_node[node] = work.due if node == own_name else state.reports[node].due
+    return replace(
+        own_list,
+        due_by_node=due_by_node,
+        next_action=_next_action(spec, state),
+        updating_node=state.turn.node,
+        stop_reason=state.turn.trouble,
+    )
 
 
-def text(listed: JsonObject, columns: int) -> str:
-    """Return what `read` found as text for a terminal `columns` wide."""
+def text(updates: UpdateList, columns: int) -> str:
+    """Return the list as text for a terminal `columns` wide."""
     lines = []
-    for updates, alike in itertools.groupby(listed["nodes"], key=lambda node: node["due"]):
-        names = ", ".join(node["name"] for node in alike)
-        lines += paragraph(f"{names}: {', '.join(updates) or 'nothing is due'}", columns)
-    if listed["held"]:
-        lines += paragraph(f"{listed['node']} goes without: {', '.join(listed['held'])}", columns)
-    if listed["trouble"]:
-        lines += paragraph(f"{listed['node']} could not look: {listed['trouble']}", columns)
-    lines += paragraph(listed["sentence"].removesuffix(f" {NOW}"), columns)
-    if listed["sentence"].endswith(NOW):  # on a line of its own, to be copied
-        lines.append(f"  {NOW}")
+    for due, nodes in itertools.groupby(updates.due_by_node, key=updates.due_by_node.__getitem__):
+        lines += paragraph(f"{', '.join(nodes)}: {', '.join(due) or 'nothing is due'}", columns)
+    if updates.held:
+        lines += paragraph(f"{updates.node} goes without: {', '.join(updates.held)}", columns)
+    if updates.check_error:
+        message = f"{updates.node} could not check for updates: {updates.check_error}"
+        lines += paragraph(message, columns)
+    lines += paragraph(updates.next_action.message, columns)
+    if updates.next_action.command:  # on a line of its own, so that it can be copied
+        lines.append(f"  {updates.next_action.command}")
     return "\n".join(lines) + "\n"
 
 
-def _next(spec: NodeSpec, state: rolling_update.TurnsState) -> str:
-    """Return what happens next, in one sentence."""
-    turn = state.turn
-    if turn.trouble:
-        return f"updates have stopped: {turn.trouble}; once that is mended: {NOW}"
-    if turn.node:
-        return f"{turn.node} is updated now"
+def _next_action(spec: NodeSpec, state: rolling_update.TurnsState) -> NextAction:
+    slot = state.turn
+    if slot.trouble:
+        message = f"updates have stopped: {slot.trouble}; once that is fixed:"
+        return NextAction(message, UPDATE_NOW_COMMAND)
+    if slot.node:
+        return NextAction(f"{slot.node} is updated now")
     if not any(report.due for report in state.reports.values()):
-        return "nothing is to be done"
-    return f"one node after another, window: {spec.updates.window} (UTC); to begin now: {NOW}"
+        return NextAction("nothing is to be done")
+    message = f"one node after another, window: {spec.updates.window} (UTC); to begin now:"
+    return NextAction(message, UPDATE_NOW_COMMAND)

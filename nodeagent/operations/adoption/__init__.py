@@ -1,1 +1,1 @@
-"""`nodeagent adopt`: a Swarm that runs becomes a cluster, and can be given back."""
+"""`nodeagent adopt`: turns a running Swarm into a cluster, and can undo that."""

@@ -1,4 +1,4 @@
-"""A running Swarm as it was found: whether it can be adopted, as what cluster, and in words."""
+"""Decides whether a running Swarm can be adopted, derives its cluster file, and describes it."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from nodeagent.errors import RefusedError
 from nodeagent.machine.dockerd_flags import version_of
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.terminal_text import one_line
-from nodeagent.operations.adoption.inspect_machine import Found
+from nodeagent.operations.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.operations.provision.machine_list import Target
-from nodeagent.operations.provision.preflight import OLDEST_PYTHON
+from nodeagent.operations.provision.preflight import MIN_PYTHON
 from nodeagent.spec import engine_options
 from nodeagent.spec.spec import NEW_IMAGE, Cluster, Consul, Swarm
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.node import dns
 from nodeagent.steps.node.identity import NODE_NAME
 
-CONSULS_PORTS = (8300, 8301, 8500, 8503, 8600)
-OFFSETS = (0, 1000, 2000, 3000)
-OTHER_DOMAIN = "nodeagent"  # beside a Consul of the owner's, whose names stay its own
+CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
+PORT_OFFSETS = (0, 1000, 2000, 3000)
+ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain
 MAX_SERVERS = 9
 
 
 @dataclass(frozen=True)
-class Member:
+class AdoptionCandidate:
     """A node of the Swarm that was reached."""
 
     target: Target
-    found: Found
-    entry: SwarmNode
+    facts: SwarmMachineFacts
+    swarm_node: SwarmNode
 
     @property
     def name(self) -> str:
@@ -45,27 +45,27 @@ class Member:
 
 
 @dataclass(frozen=True)
-class Survey:
-    """The Swarm, by one of its managers, and its machines."""
+class SwarmSurvey:
+    """The Swarm as one of its managers reports it, and the machines that were inspected."""
 
-    manager: Found
-    members: Sequence[Member]  # servers first
-    left_out: Mapping[str, str]  # why, by the node's id
+    manager: SwarmMachineFacts
+    members: Sequence[AdoptionCandidate]  # servers first
+    left_out: Mapping[str, str]  # the reason for each node that is not a member, by its id
 
     @property
-    def servers(self) -> list[Member]:
+    def servers(self) -> list[AdoptionCandidate]:
         return [member for member in self.members if member.is_server]
 
     @property
-    def new_members(self) -> list[Member]:
-        return [member for member in self.members if not member.found.is_node]
+    def new_members(self) -> list[AdoptionCandidate]:
+        return [member for member in self.members if not member.facts.is_installed]
 
     @property
     def is_in_one_network(self) -> bool:
-        return len({each.found.addresses.get(each.target.address) for each in self.members}) == 1
+        return len({each.facts.addresses.get(each.target.address) for each in self.members}) == 1
 
     def check(self, cluster: str) -> None:
-        """Raise RefusedError with all that keeps this Swarm from being adopted."""
+        """Raise RefusedError with every obstacle to adopting this Swarm."""
         obstacles = [each for member in self.members for each in _obstacles(member, cluster)]
         for name, count in Counter(member.name for member in self.members).items():
             if count > 1:
@@ -79,10 +79,12 @@ class Survey:
             raise RefusedError("; ".join(obstacles))
 
     def cluster(self, name: str) -> Cluster:
-        """Return the cluster of these machines; raises RefusedError where Consul has no ports."""
-        taken = {port for member in self.new_members for port in member.found.ports}
-        free = [n for n in OFFSETS if taken.isdisjoint(port + n for port in CONSULS_PORTS)]
-        if not free:
+        """Return a cluster file for these machines; raises RefusedError if no ports are free."""
+        used_ports = {port for member in self.new_members for port in member.facts.ports}
+        free_offsets = [
+            n for n in PORT_OFFSETS if used_ports.isdisjoint(port + n for port in CONSUL_PORTS)
+        ]
+        if not free_offsets:
             raise RefusedError(
                 f"Consul's ports are taken: write {name}/cluster.yaml with consul.port_offset"
             )
@@ -90,43 +92,49 @@ class Survey:
         return Cluster(
             cluster=name,
             servers=len(self.servers),
-            address=first.found.addresses[first.target.address],
+            address=first.facts.addresses[first.target.address],
             join=tuple(server.target.address for server in self.servers),
-            domain=OTHER_DOMAIN if free[0] else Cluster.domain,
-            consul=Consul(image=NEW_IMAGE, port_offset=free[0] or None),
+            domain=ALTERNATIVE_DOMAIN if free_offsets[0] else Cluster.domain,
+            consul=Consul(image=NEW_IMAGE, port_offset=free_offsets[0] or None),
             swarm=Swarm(mode="native"),
         )
 
-    def paragraphs(self, cluster: Cluster | None) -> Iterator[str]:
-        """Yield what was found, and what is done and is not; `cluster` is None once it runs."""
+    def describe(self, cluster: Cluster | None) -> Iterator[str]:
+        """Yield the report of what was found and what will change, paragraph by paragraph.
+
+        `cluster` is None if the cluster is already running.
+        """
         manager = self.manager
         yield f"Swarm {manager.swarm_id}; nodes: {len(manager.nodes)}, services: {manager.services}"
         for member in self.members:
-            yield f"  {_describe(member)}"
+            yield f"  {_describe_member(member)}"
         for node in manager.nodes:
             if node.id in self.left_out:
-                yield one_line(f"  {node.name}: left out, for it is {self.left_out[node.id]}")
+                yield one_line(f"  {node.name}: left out, because it is {self.left_out[node.id]}")
         if self.new_members:
             yield (
                 "Now: each gets nodeagent and a Consul, one after another. Managers become "
-                "servers, and take backups. Old images go when a disk gets short."
+                "servers, and take backups. Old images are removed when disk space is low."
             )
             yield (
                 "Not changed: the Swarm's id, tokens, addresses and labels, its services and "
                 "tasks, and the Engines and their options."
             )
         if cluster is not None:
-            yield from _later(self.members, cluster)
-        yield from self._remarks(cluster)
+            yield from _describe_later_changes(self.members, cluster)
+        yield from self._warnings(cluster)
 
-    def _remarks(self, cluster: Cluster | None) -> Iterator[str]:
+    def _warnings(self, cluster: Cluster | None) -> Iterator[str]:
         if cluster is not None and cluster.consul.port_offset:
             yield (
                 f"Consul's usual ports are taken, so the cluster's are {cluster.consul.port_offset}"
                 f" higher, and its names end in .{cluster.domain}."
             )
         if len(self.servers) == 2:
-            yield "Two managers can spare none: promote a third one first, or add a server later."
+            yield (
+                "Two managers tolerate no failure: promote a third one first, or add a server "
+                "later."
+            )
         if self.manager.has_autolock:
             yield "Autolock stays on: after a reboot, a manager waits for `docker swarm unlock`."
         names = {member.name for member in self.members}
@@ -139,47 +147,55 @@ class Survey:
                     f"docker node demote {node.id}"
                 )
         for member in self.members:
-            if member.entry.address != member.target.address:
+            if member.swarm_node.address != member.target.address:
                 yield (
-                    f"{member.name} stays at {one_line(member.entry.address)} in the Swarm, so it "
-                    "can have no labels from its spec."
+                    f"{member.name} stays at {one_line(member.swarm_node.address)} in the Swarm, "
+                    "so it can have no labels from its spec."
                 )
 
 
-def _describe(member: Member) -> str:
-    found = member.found
-    state = f"a {member.target.role} already" if found.is_node else f"to be a {member.target.role}"
+def _describe_member(member: AdoptionCandidate) -> str:
+    facts = member.facts
+    state = (
+        f"a {member.target.role} already" if facts.is_installed else f"to be a {member.target.role}"
+    )
     return (
-        f"{member.name} at {member.target.address}: {state}; Engine {found.engine}, "
-        f"containers: {found.containers}"
+        f"{member.name} at {member.target.address}: {state}; Engine {facts.engine}, "
+        f"containers: {facts.containers}"
     )
 
 
-def _obstacles(member: Member, cluster: str) -> Iterator[str]:
-    name, found = member.name, member.found
-    if found.cluster not in ("", cluster):
-        yield f"{name} is a node of cluster {found.cluster}"
+def _obstacles(member: AdoptionCandidate, cluster: str) -> Iterator[str]:
+    """Yield each reason why this machine cannot be adopted into the cluster of this name."""
+    name, facts = member.name, member.facts
+    if facts.cluster not in ("", cluster):
+        yield f"{name} is a node of cluster {facts.cluster}"
     if not re.fullmatch(NODE_NAME, name):
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
-    if found.python < OLDEST_PYTHON:
-        yield f"{name} has Python {found.python[0]}.{found.python[1]}, and needs 3.10 or newer"
-    if version_of(found.engine) < engine.OLDEST:
-        yield f"{name} has Docker Engine {found.engine}, and needs 20.10 or newer"
-    if found.is_snap:
+    if facts.python < MIN_PYTHON:
+        yield f"{name} has Python {facts.python[0]}.{facts.python[1]}, and needs 3.10 or newer"
+    if version_of(facts.engine) < engine.OLDEST:
+        yield f"{name} has Docker Engine {facts.engine}, and needs 20.10 or newer"
+    if facts.is_snap:
         yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"
-    if member.target.address not in found.addresses:
+    if member.target.address not in facts.addresses:
         yield (
             f"{name} has no address {member.target.address}: in a list of the machines, give it "
             "one of its own that the others reach, as the third word of its line"
         )
-    if member.is_server and not found.is_node and paths.SWARM_MANAGER_PORT not in found.ports:
+    if member.is_server and not facts.is_installed and paths.SWARM_MANAGER_PORT not in facts.ports:
         yield f"the manager {name} does not listen on port {paths.SWARM_MANAGER_PORT}"
 
 
-def _later(members: Sequence[Member], cluster: Cluster) -> Iterator[str]:
+def _describe_later_changes(
+    members: Sequence[AdoptionCandidate], cluster: Cluster
+) -> Iterator[str]:
+    """Yield the paragraphs about what `adopt --options` will change later."""
     names_by_options: dict[str, list[str]] = {}
     for member in members:
-        names_by_options.setdefault(_options(member.found, cluster), []).append(member.name)
+        names_by_options.setdefault(_describe_new_options(member.facts, cluster), []).append(
+            member.name
+        )
     yield (
         "Later, with --options: names in Consul resolve, containers are kept from the metadata "
         "service, and each Engine is restarted, drained, for these options:"
@@ -188,10 +204,10 @@ def _later(members: Sequence[Member], cluster: Cluster) -> Iterator[str]:
         yield f"  {', '.join(names)}: {options}"
 
 
-def _options(found: Found, cluster: Cluster) -> str:
-    """Return the options that daemon.json would get; the Engine's flags may spare it some."""
+def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
+    """Return the names of the options that daemon.json would get, ignoring the Engine's flags."""
     try:
-        present = engine_options.parse(found.daemon_json or None)
+        present = engine_options.parse(facts.daemon_json or None)
     except ValueError:
         return "its daemon.json cannot be read"
     record = engine_options.Record.parse(None)

@@ -1,4 +1,4 @@
-"""What a machine of a running Swarm is, as it says itself over SSH. Nothing is changed there."""
+"""Collects the facts about one machine of a running Swarm over SSH, and changes nothing there."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from nodeagent.machine.adapters.engine_responses import swarm_node
 from nodeagent.machine.model import JsonObject, SwarmNode, short_name
 from nodeagent.machine.terminal_text import one_line
 
-# Runs by `python3 -`, and needs nothing but Python.
-LOOK = r"""
+# Runs on the machine as `python3 -`, and needs nothing but Python.
+INSPECT_SCRIPT = r"""
 import http.client, json, os, pathlib, platform, re, socket, subprocess, sys
 
 def read(path):
-    return pathlib.Path(path).read_text(errors="replace") if os.path.isfile(path) else ""
+    return pathlib.Path(path).read_text(errors="reendpoint") if os.path.isfile(path) else ""
 
 def engine(path):
     connection = http.client.HTTPConnection("engine")
@@ -74,34 +74,35 @@ print(json.dumps({
     ],
 }))
 """
-# Prints those of the places (ADDRESS:PORT) to which packets do not get. A refusal is an answer.
-PROBE = r"""
+# Prints those of its arguments (ADDRESS:PORT) that are unreachable. A refused connection counts as
+# reachable.
+PORT_PROBE_SCRIPT = r"""
 import socket, sys
-for place in sys.argv[1:]:
+for endpoint in sys.argv[1:]:
     try:
-        socket.create_connection(place.split(":"), 4).close()
+        socket.create_connection(endpoint.split(":"), 4).close()
     except ConnectionRefusedError:
         pass
     except OSError:
-        print(place)
+        print(endpoint)
 """
-_LONGEST = 100
+_MAX_VALUE_LENGTH = 100  # characters of a name or a version that a machine reports
 
 
 @dataclass(frozen=True)
-class Found:
-    """One machine."""
+class SwarmMachineFacts:
+    """What `INSPECT_SCRIPT` reports about one machine."""
 
-    name: str  # its host name, as nodes are named
+    name: str  # its host name, in the form that names a node
     processor: str
     python: tuple[int, int]
     addresses: Mapping[str, str]  # each with its network
     ports: frozenset[int]  # on which something listens
     has_ufw: bool
-    cluster: str  # whose node it is already; "": none
+    cluster: str  # the cluster that it is already a node of; "" if none
     is_half_installed: bool
     is_adopted: bool
-    engine: str  # its version; "": none answers
+    engine: str  # its version; "" if no Engine answers
     is_snap: bool
     daemon_json: str
     containers: int
@@ -114,41 +115,41 @@ class Found:
     nodes: tuple[SwarmNode, ...]  # none without a leader
 
     @property
-    def is_node(self) -> bool:
+    def is_installed(self) -> bool:
         return bool(self.cluster) and not self.is_half_installed
 
 
-def read(login: str, output: str) -> Found:
-    """Return what LOOK has printed; raises HostError where it is something else."""
+def parse_facts(login: str, output: str) -> SwarmMachineFacts:
+    """Parse the output of `INSPECT_SCRIPT`; raises HostError if it is anything else."""
     try:
-        return _found(json_text.parse(output))
+        return _facts_from_json(json_text.parse(output))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise HostError("look at", login, f"unclear answer: {output[:200]}") from error
+        raise HostError("inspect", login, f"unclear answer: {output[:200]}") from error
 
 
-def _found(answer: JsonObject) -> Found:
-    def word(key: str) -> str:
-        return one_line(str(answer[key])[:_LONGEST])
+def _facts_from_json(answer: JsonObject) -> SwarmMachineFacts:
+    def short_text(key: str) -> str:
+        return one_line(str(answer[key])[:_MAX_VALUE_LENGTH])
 
     interfaces = map(ipaddress.IPv4Interface, answer["addresses"])
     major, minor = answer["python"]
-    return Found(
-        name=short_name(word("hostname")),
-        processor=word("processor"),
+    return SwarmMachineFacts(
+        name=short_name(short_text("hostname")),
+        processor=short_text("processor"),
         python=(int(major), int(minor)),
         addresses={str(each.ip): str(each.network) for each in interfaces},
         ports=frozenset(map(int, answer["ports"])),
         has_ufw=answer["has_ufw"] is True,
-        cluster=word("cluster"),
+        cluster=short_text("cluster"),
         is_half_installed=answer["is_half_installed"] is True,
         is_adopted=answer["is_adopted"] is True,
-        engine=word("engine"),
+        engine=short_text("engine"),
         is_snap=answer["is_snap"] is True,
         daemon_json=str(answer["daemon_json"]),
         containers=int(answer["containers"]),
-        state=word("state"),
-        node_id=word("node_id"),
-        swarm_id=word("swarm_id"),
+        state=short_text("state"),
+        node_id=short_text("node_id"),
+        swarm_id=short_text("swarm_id"),
         has_autolock=answer["has_autolock"] is True,
         services=int(answer["services"]),
         nodes=tuple(map(swarm_node, answer["nodes"])),

@@ -1,7 +1,7 @@
-"""Adoption from the owner's computer, over SSH.
+"""Adopts a Swarm from the owner's computer, over SSH.
 
-As with `bootstrap`, nothing is recorded here: each machine says what it is, so the same command
-goes on after a break.
+As with `bootstrap`, no state is kept on that computer: each machine reports its own, so the same
+command continues after an interruption.
 """
 
 from __future__ import annotations
@@ -17,114 +17,120 @@ from nodeagent import paths
 from nodeagent.errors import HostError, NotReached, RefusedError
 from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.adoption import inspect_machine
-from nodeagent.operations.adoption.assess_swarm import CONSULS_PORTS, Member, Survey
-from nodeagent.operations.adoption.inspect_machine import Found
+from nodeagent.operations.adoption.assess_swarm import CONSUL_PORTS, AdoptionCandidate, SwarmSurvey
+from nodeagent.operations.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.operations.provision import cloud_config, machine_list, preflight
-from nodeagent.operations.provision.bootstrap import Bootstrap, Order
+from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.operations.provision.cloud_config import StagedFile
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.spec.spec import Cluster
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.swarm import swarm_nodes
 
-NODE_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready
+NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready
 
 
 @dataclass(frozen=True)
 class Adopter:
-    """Works on the machines of one Swarm."""
+    """Adopts the machines of one Swarm, applies their options, or releases them again."""
 
     ssh: Bootstrap
     name: str  # the cluster's
-    tell: Callable[[str], None]  # gets a paragraph
+    print_paragraph: Callable[[str], None]
 
-    # -- what is there
+    # -- inspection
 
-    def survey(self, given: Sequence[Target]) -> Survey:
-        """Look at these machines, and at all others that their Swarm lists.
+    def survey(self, given_targets: Sequence[Target]) -> SwarmSurvey:
+        """Inspect these machines, and all others that their Swarm lists.
 
-        Those are logged in to as the first one is, at their addresses in the Swarm. Raises
-        RefusedError where these are not of one Swarm, or none is a manager of it.
+        The others are reached at their Swarm addresses, with the user name of the first machine.
+        Raises RefusedError if these machines are not all in one Swarm, or none of them is a
+        manager.
         """
-        answers = self.ssh.at_once(self._look, given)
-        by_id: dict[str, tuple[Target, Found]] = {}
-        for target, answer in zip(given, answers, strict=True):
-            if isinstance(answer, Found):
+        answers = self.ssh.in_parallel(self._inspect, given_targets)
+        by_id: dict[str, tuple[Target, SwarmMachineFacts]] = {}
+        for target, answer in zip(given_targets, answers, strict=True):
+            if isinstance(answer, SwarmMachineFacts):
                 by_id[answer.node_id] = (target, answer)
-        manager = _manager(given, answers)
+        manager = _find_manager(given_targets, answers)
         listed = {node.id for node in manager.nodes}
-        for target, found in by_id.values():
-            if found.node_id not in listed:
+        for target, inspected in by_id.values():
+            if inspected.node_id not in listed:
                 raise RefusedError(
                     f"{target.name} is not in Swarm {manager.swarm_id} (its Engine says: "
-                    f"{found.state or 'nothing'}): take it out of the list, or mend that"
+                    f"{inspected.state or 'nothing'}): take it out of the list, or fix that"
                 )
         left_out = {node.id: node.state for node in manager.nodes if node.id not in by_id}
         others = [node for node in manager.nodes if left_out.get(node.id) == swarm_nodes.READY]
-        user, at, _ = given[0].ssh.rpartition("@")
-        logins = [_target(node, f"{user}{at}") for node in others]
+        user, at, _ = given_targets[0].ssh.rpartition("@")
+        logins = [_login_target(node, f"{user}{at}") for node in others]
         for node, login, answer in zip(
-            others, logins, self.ssh.at_once(self._look, logins), strict=True
+            others, logins, self.ssh.in_parallel(self._inspect, logins), strict=True
         ):
-            if isinstance(answer, Found) and answer.node_id == node.id:
+            if isinstance(answer, SwarmMachineFacts) and answer.node_id == node.id:
                 by_id[node.id] = (login, answer)
                 del left_out[node.id]
             else:
                 left_out[node.id] = f"not reached at {login.ssh}; name its login in a list"
-        members = [_member(*by_id[node.id], node) for node in manager.nodes if node.id in by_id]
+        members = [
+            _make_candidate(*by_id[node.id], node) for node in manager.nodes if node.id in by_id
+        ]
         members.sort(key=lambda member: (not member.is_server, member.name))
-        return Survey(manager, members, left_out)
+        return SwarmSurvey(manager, members, left_out)
 
-    def _look(self, target: Target) -> Found | NotReached:
-        if not machine_list.LOGIN.fullmatch(target.ssh):  # a manager may say anything
+    def _inspect(self, target: Target) -> SwarmMachineFacts | NotReached:
+        # The address may come from a manager, which can report anything.
+        if not machine_list.LOGIN.fullmatch(target.ssh):
             return NotReached("log in to", target.name, "it has no address")
         try:
             files = (str(paths.CLOUD_INIT_SCRIPT), str(paths.ADOPTED))
-            return inspect_machine.read(
-                target.ssh, self.ssh.ask(target, inspect_machine.LOOK, *files)
+            return inspect_machine.parse_facts(
+                target.ssh, self.ssh.ask(target, inspect_machine.INSPECT_SCRIPT, *files)
             )
         except NotReached as error:
             return error
 
-    # -- bringing them in
+    # -- adoption
 
-    def adopt(self, survey: Survey, program: Path, *, is_plan: bool) -> list[Path]:
-        """Say what is found and will be done, and do it; return the files with user-data.
+    def adopt(self, survey: SwarmSurvey, program: Path, *, is_plan: bool) -> list[Path]:
+        """Report the findings and the plan, and carry it out; return the files with user-data.
 
-        Raises RefusedError with nothing changed, and HostError.
+        With `is_plan` it only reports, and returns no files. Raises RefusedError before anything is
+        changed, and HostError.
         """
         survey.check(self.name)
         for member in survey.new_members:
-            preflight.check_processor(member.name, member.found.processor, program)
-        order = Order(self.name, tuple(member.target for member in survey.members), program)
-        running = [server.target for server in survey.servers if server.found.is_node]
-        cluster = None if running else self._cluster(survey, order)
-        for paragraph in survey.paragraphs(cluster):
-            self.tell(paragraph)
+            preflight.check_processor(member.name, member.facts.processor, program)
+        all_targets = tuple(member.target for member in survey.members)
+        request = BootstrapRequest(self.name, all_targets, program)
+        running = [server.target for server in survey.servers if server.facts.is_installed]
+        cluster = None if running else self._new_cluster(survey, request)
+        for paragraph in survey.describe(cluster):
+            self.print_paragraph(paragraph)
         if is_plan:
             return []
 
         targets = [member.target for member in survey.new_members]
         if cluster is None:
-            staged = self.ssh.files_from(running[0], targets)
+            staged = self.ssh.files_from_server(running[0], targets)
         else:
-            staged = self.ssh.first_files(order, targets, cluster)
+            staged = self.ssh.files_for_first_nodes(request, targets, cluster)
         # Servers are ready only together.
         for group in (survey.servers, *([each] for each in survey.members if not each.is_server)):
             for member in group:
-                if not member.found.is_node:
-                    files = _files(survey, member, staged[member.target.role])
+                if not member.facts.is_installed:
+                    files = _files_to_install(survey, member, staged[member.target.role])
                     self.ssh.install(member.target, files)
             for member in group:
                 self.ssh.wait_ready(member.target)
-        return self.ssh.write_user_data(order)
+        return self.ssh.write_user_data(request)
 
-    def _cluster(self, survey: Survey, order: Order) -> Cluster:
-        """Return the cluster as its owner's file says, and else as it was found."""
-        found = survey.cluster(self.name)
-        cluster = self.ssh.cluster(order, found)
-        if cluster.consul.port_offset is None:  # also where the file says more of Consul
-            consul = replace(cluster.consul, port_offset=found.consul.port_offset)
+    def _new_cluster(self, survey: SwarmSurvey, request: BootstrapRequest) -> Cluster:
+        """Return the cluster file: the owner's cluster.yaml, completed with what was found."""
+        defaults = survey.cluster(self.name)
+        cluster = self.ssh.cluster(request, defaults)
+        if cluster.consul.port_offset is None:  # even if the file has other `consul` keys
+            consul = replace(cluster.consul, port_offset=defaults.consul.port_offset)
             cluster = replace(cluster, consul=consul)
         if cluster.ports.is_cluster_closed:  # the first node would cut off those that follow
             raise RefusedError(
@@ -134,116 +140,128 @@ class Adopter:
         self._check_ports(survey, cluster)
         return cluster
 
-    def _check_ports(self, survey: Survey, cluster: Cluster) -> None:
+    def _check_ports(self, survey: SwarmSurvey, cluster: Cluster) -> None:
         """Raise RefusedError where Consul could not listen, or a node would not reach a server."""
         offset = cluster.consul.port_offset or 0
         for member in survey.new_members:
-            taken = member.found.ports.intersection(port + offset for port in CONSULS_PORTS)
-            if taken and not member.found.cluster:
+            taken = member.facts.ports.intersection(port + offset for port in CONSUL_PORTS)
+            if taken and not member.facts.cluster:
                 raise RefusedError(
                     f"port {min(taken)} is taken on {member.name}: give consul.port_offset in "
                     f"{self.name}/cluster.yaml, such as 1000"
                 )
-        ports = [port + offset for port in CONSULS_PORTS[:2]] + [paths.FILES_PORT]
+        ports = [port + offset for port in CONSUL_PORTS[:2]] + [paths.FILES_PORT]
         # Where ufw is on, the installation opens them.
-        addresses = [each.target.address for each in survey.servers if not each.found.has_ufw]
-        places = [f"{address}:{port}" for address in addresses for port in ports]
+        addresses = [each.target.address for each in survey.servers if not each.facts.has_ufw]
+        endpoints = [f"{address}:{port}" for address in addresses for port in ports]
 
         def probe(target: Target) -> set[str]:
-            return set(self.ssh.ask(target, inspect_machine.PROBE, *places).split()).intersection(
-                places
-            )
+            output = self.ssh.ask(target, inspect_machine.PORT_PROBE_SCRIPT, *endpoints)
+            return set(output.split()).intersection(endpoints)
 
         targets = [member.target for member in survey.members]
-        for target, closed in zip(targets, self.ssh.at_once(probe, targets), strict=True):
+        for target, closed in zip(targets, self.ssh.in_parallel(probe, targets), strict=True):
             if closed:
                 raise RefusedError(
                     f"{target.name} does not reach {min(closed)}: let TCP "
                     f"{', '.join(map(str, ports))} and UDP {ports[1]} pass between the nodes"
                 )
 
-    # -- and later
+    # -- after the adoption
 
-    def give_options(self, survey: Survey) -> None:
-        """Have one node after another take what its spec says."""
-        for member in self._adopted(survey):
-            self._run(member, "give it its options", "nodeagent adopt --options")
+    def apply_options(self, survey: SwarmSurvey) -> None:
+        """Apply the spec's options to the adopted nodes, one node at a time."""
+        for member in self._adopted_members(survey):
+            self._run_on_member(member, "give it its options", "nodeagent adopt --options")
 
-    def give_back(self, survey: Survey) -> None:
-        """Have all nodes as they were found, while there is a cluster; then remove nodeagent."""
-        made = [each.name for each in survey.members if each.found.is_node]
-        others = set(made) - {member.name for member in self._adopted(survey)}
+    def undo_adoption(self, survey: SwarmSurvey) -> None:
+        """Restore every node's original options while the cluster runs, then remove nodeagent."""
+        installed_names = [each.name for each in survey.members if each.facts.is_installed]
+        others = set(installed_names) - {member.name for member in self._adopted_members(survey)}
         if others:
             raise RefusedError(
                 f"{', '.join(sorted(others))} joined later: there, nodeagent leave comes first"
             )
-        for member in self._adopted(survey):
-            self._run(member, "take its options back", _IF_THERE + "nodeagent adopt --as-found")
-        for member in self._adopted(survey):
-            self._run(member, "remove nodeagent", _RESET)
+        for member in self._adopted_members(survey):
+            self._run_on_member(
+                member, "restore its original options", _IF_INSTALLED + "nodeagent adopt --as-found"
+            )
+        for member in self._adopted_members(survey):
+            self._run_on_member(member, "remove nodeagent", _RESET_SCRIPT)
 
-    def _adopted(self, survey: Survey) -> list[Member]:
+    def _adopted_members(self, survey: SwarmSurvey) -> list[AdoptionCandidate]:
         """Return the adopted nodes of this cluster: workers first, the Swarm's leader last."""
-        members = [each for each in survey.members if each.found.is_adopted]
+        members = [each for each in survey.members if each.facts.is_adopted]
         for member in members:
-            if member.found.cluster not in ("", self.name):
-                raise RefusedError(f"{member.name} is a node of cluster {member.found.cluster}")
-        return sorted(members, key=lambda each: (each.is_server, each.entry.is_leader))
+            if member.facts.cluster not in ("", self.name):
+                raise RefusedError(f"{member.name} is a node of cluster {member.facts.cluster}")
+        return sorted(members, key=lambda each: (each.is_server, each.swarm_node.is_leader))
 
-    def _run(self, member: Member, what: str, script: str) -> None:
-        self.ssh.say(f"{member.name}: {what}")
+    def _run_on_member(self, member: AdoptionCandidate, action: str, script: str) -> None:
+        self.ssh.say(f"{member.name}: {action}")
         try:
-            self.ssh.shell.run(member.target.ssh, script, timeout_s=NODE_S)
+            self.ssh.shell.run(member.target.ssh, script, timeout_s=NODE_TIMEOUT_S)
         except HostError as error:
             raise HostError("go on with", member.name, error.cause) from error
 
 
-_IF_THERE = f"[ ! -e {paths.IDENTITY} ] || "
-# An installation that was broken off may have left nothing but what it was to begin with.
-_RESET = f"""
+_IF_INSTALLED = f"[ ! -e {paths.IDENTITY} ] || "
+# An interrupted installation may have left only the staged files, and no launcher.
+_RESET_SCRIPT = f"""
 if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets; fi
 rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.ADOPTED}
 rmdir {paths.STATE} 2>/dev/null || :
 """
 
 
-def _manager(given: Sequence[Target], answers: Sequence[Found | NotReached]) -> Found:
+def _find_manager(
+    given_targets: Sequence[Target], answers: Sequence[SwarmMachineFacts | NotReached]
+) -> SwarmMachineFacts:
     """Return a manager that has a leader; raises NotReached or RefusedError without one."""
     for answer in answers:
-        if isinstance(answer, Found) and answer.nodes:
+        if isinstance(answer, SwarmMachineFacts) and answer.nodes:
             return answer
-    for target, answer in zip(given, answers, strict=True):
+    for target, answer in zip(given_targets, answers, strict=True):
         if isinstance(answer, NotReached):
             raise answer
         if answer.state == "locked":
             raise RefusedError(f"the Swarm is locked on {target.name}: docker swarm unlock")
-    names = ", ".join(target.name for target in given)
+    names = ", ".join(target.name for target in given_targets)
     raise RefusedError(f"`docker node ls` fails on {names}: name a manager that has a quorum")
 
 
-def _target(node: SwarmNode, user: str) -> Target:
+def _login_target(node: SwarmNode, user: str) -> Target:
     return Target(node.name, f"{user}{node.address}", node.address, "worker")
 
 
-def _member(target: Target, found: Found, entry: SwarmNode) -> Member:
-    """Its cluster address is the one that was named, or else the one that it has in the Swarm."""
-    is_named = target.address != target.ssh.rpartition("@")[2]
+def _make_candidate(
+    target: Target, inspected: SwarmMachineFacts, entry: SwarmNode
+) -> AdoptionCandidate:
+    """Return the machine with its role and its cluster address.
+
+    That address is the one named in the list, or else the node's address in the Swarm.
+    """
     address = target.address
-    if not is_named and (entry.address in found.addresses or address not in found.addresses):
+    own_addresses = inspected.addresses
+    prefers_swarm_address = entry.address in own_addresses or address not in own_addresses
+    if prefers_swarm_address and not target.has_separate_address:
         address = entry.address
-    target = replace(target, name=found.name, address=address, role="worker")
+    target = replace(target, name=inspected.name, address=address, role="worker")
     if entry.role == "manager":
         target = replace(target, role="server")
-    return Member(target, found, entry)
+    return AdoptionCandidate(target, inspected, entry)
 
 
-def _files(survey: Survey, member: Member, staged: Sequence[StagedFile]) -> list[StagedFile]:
-    """Return what a new machine gets, with the record of its adoption before all else."""
+def _files_to_install(
+    survey: SwarmSurvey, member: AdoptionCandidate, staged: Sequence[StagedFile]
+) -> list[StagedFile]:
+    """Return the files for a new machine, with its adoption record first."""
     address = member.target.address
-    record = Adoption(member.entry.id, address).dump()
+    record = Adoption(member.swarm_node.id, address).dump()
     files = [StagedFile(str(paths.ADOPTED), 0o600, record)]
     for file in staged:
-        if file.path == str(cloud_config.STAGE / "node.yaml") and not _is_plain(survey, member):
+        is_spec = file.path == str(cloud_config.STAGE / "node.yaml")
+        if is_spec and not _is_address_unambiguous(survey, member):
             node: Mapping[str, object] = {**yaml.safe_load(file.text), "address": address}
             files.append(replace(file, text=yaml.safe_dump(node, sort_keys=False)))
         else:
@@ -251,7 +269,7 @@ def _files(survey: Survey, member: Member, staged: Sequence[StagedFile]) -> list
     return files
 
 
-def _is_plain(survey: Survey, member: Member) -> bool:
-    """Whether the cluster's network says which of its addresses is meant."""
-    networks = Counter(member.found.addresses.values())
-    return survey.is_in_one_network and networks[member.found.addresses[member.target.address]] == 1
+def _is_address_unambiguous(survey: SwarmSurvey, member: AdoptionCandidate) -> bool:
+    """Whether the cluster's network selects exactly one of this machine's addresses."""
+    networks = Counter(member.facts.addresses.values())
+    return survey.is_in_one_network and networks[member.facts.addresses[member.target.address]] == 1

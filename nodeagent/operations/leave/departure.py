@@ -1,7 +1,7 @@
-"""What `nodeagent leave` and a change of role or name have in common.
+"""The plans that `nodeagent leave` shares with a change of role or host name.
 
-Each function returns a plan, or None where nothing is left to do. Callers ask one after the other
-and return the first plan that they get.
+Each function returns a plan, or None if it has nothing left to do. They are called in order, and
+the first plan is used.
 """
 
 from __future__ import annotations
@@ -36,17 +36,18 @@ from nodeagent.steps.consul import consul_config
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.swarm import swarm_nodes
 
-NO_RESTART = "[Service]\nRestart=no\n"
-DEMOTION = "the Swarm's managers to accept this node as a worker"  # what a demoted node waits for
-MORE_SERVERS = "boot another server, or bring back one that is away"
+NO_RESTART_DROP_IN = "[Service]\nRestart=no\n"
+# What a demoted node waits for.
+AWAITED_DEMOTION = "the Swarm's managers to accept this node as a worker"
+ADD_SERVER_FIX = "boot another server, or bring back one that is away"
 
 
-# -- what this node and the servers tell each other
+# -- the record that this node and the servers exchange
 
 
 @dataclass(frozen=True)
-class Notice:
-    """What stands in Consul about this node's leaving."""
+class LeavingRecord:
+    """The key `nodes/NODE/leaving` in Consul, which records how far this node has left."""
 
     key: str
     index: int  # the key's ModifyIndex, for compare-and-set
@@ -54,47 +55,48 @@ class Notice:
     swarm_id: str  # the id of its Engine in the Swarm; "-" for none
 
 
-def read_notice(spec: NodeSpec, state: DepartureState) -> Notice:
-    """Read what has been told so far, but nothing about an earlier id of this Engine."""
+def read_leaving_record(spec: NodeSpec, state: DepartureState) -> LeavingRecord:
+    """Read this node's record; one about an earlier Swarm id of this Engine counts as empty."""
     keys = kv_keys.Keys(spec.key_prefix)
     key = keys.leaving(state.node)
     entry = state.entry(key)
-    phase, _, noted_id = entry.value.partition(" ")
+    phase, _, recorded_id = entry.value.partition(" ")
     own_id = state.swarm.node_id if state.swarm else ""
-    if own_id and own_id != noted_id:
-        return Notice(key, entry.index, "", own_id)
-    return Notice(key, entry.index, phase, noted_id or "-")
+    if own_id and own_id != recorded_id:
+        return LeavingRecord(key, entry.index, "", own_id)
+    return LeavingRecord(key, entry.index, phase, recorded_id or "-")
 
 
-def write_notice(notice: Notice, phase: str, reason: str) -> Plan:
-    """Go on from the notice that was read to another phase."""
-    text = f"{phase} {notice.swarm_id}"
-    return change(UpdateRecord(notice.key, text, notice.index, reason))
+def write_leaving_record(record: LeavingRecord, phase: str, reason: str) -> Plan:
+    """Return the plan that advances the record to another phase, by compare-and-set."""
+    text = f"{phase} {record.swarm_id}"
+    return change(UpdateRecord(record.key, text, record.index, reason))
 
 
 # -- the quorum
 
 
-def keep_quorum(spec: NodeSpec, state: DepartureState, fix: str) -> Plan | None:
-    """Block a node that cannot be spared, by the other servers that answer.
+def block_if_quorum_at_risk(spec: NodeSpec, state: DepartureState, fix: str) -> Plan | None:
+    """Block if the other servers that answer would have no quorum without this node.
 
-    A worker has no vote in Consul, but somebody may have made it a manager by hand.
+    A worker has no vote in Consul, but somebody may have promoted it to a manager by hand.
     """
     loss = ""
     if state.was_server:
-        loss = _loss_in_consul(spec, state)
+        loss = _consul_quorum_problem(spec, state)
     if not loss:
-        loss = _loss_in_swarm(state)
+        loss = _swarm_quorum_problem(state)
     if not loss:
         return None
     return block(loss, fix=fix)
 
 
-def _loss_in_consul(spec: NodeSpec, state: DepartureState) -> str:
-    """Return why Consul's servers cannot spare this one; "" if they can.
+def _consul_quorum_problem(spec: NodeSpec, state: DepartureState) -> str:
+    """Return why Consul's servers would lose their quorum without this one; "" if they would not.
 
-    Those that answer have to be a majority of those that are left, and of the number in the spec:
-    else the next failure would end the cluster, and its nodes would not be ready by their own spec.
+    The servers that answer must be a majority of those that remain, and of the number in the spec.
+    Otherwise the next failure would stop the cluster, and its nodes would not be ready according to
+    their own spec.
     """
     if state.node not in state.voters:
         return ""
@@ -104,19 +106,19 @@ def _loss_in_consul(spec: NodeSpec, state: DepartureState) -> str:
     needed = max(spec.majority, quorum)
     if len(answering) >= needed:
         return ""
-    return _describe_loss(state.node, answering, "Consul servers", needed)
+    return _describe_quorum_loss(state.node, answering, "Consul servers", needed)
 
 
-def _loss_in_swarm(state: DepartureState) -> str:
-    """Return why the Swarm's managers cannot spare this one; "" if they can."""
-    if state.own is None or state.own.role != "manager":
+def _swarm_quorum_problem(state: DepartureState) -> str:
+    """Return why the Swarm's managers would lose their quorum without this one; "" if not."""
+    if state.own_swarm_node is None or state.own_swarm_node.role != "manager":
         return ""
     if can_demote(state):
         return ""
     managers = _managers(state)
     answering = _other_answering_managers(state)
     needed = _managers_needed(managers)
-    return _describe_loss(state.node, answering, "Swarm managers", needed)
+    return _describe_quorum_loss(state.node, answering, "Swarm managers", needed)
 
 
 def can_demote(state: DepartureState) -> bool:
@@ -134,7 +136,7 @@ def _managers(state: DepartureState) -> list[SwarmNode]:
 
 
 def _managers_needed(managers: Sequence[SwarmNode]) -> int:
-    """How many have to answer once one of these is demoted; the last manager cannot be."""
+    """Return how many must answer after one is demoted; the last manager cannot be demoted."""
     remaining = len(managers) - 1
     return max(1, majority(remaining))
 
@@ -148,7 +150,7 @@ def _other_answering_managers(state: DepartureState) -> list[str]:
     return names
 
 
-def _describe_loss(node: str, answering: Collection[str], kind: str, needed: int) -> str:
+def _describe_quorum_loss(node: str, answering: Collection[str], kind: str, needed: int) -> str:
     count = len(answering)
     remaining = f"{count} {kind}"
     if answering:
@@ -166,32 +168,32 @@ def demote(own: SwarmNode) -> Plan:
 
 
 def start_system_engine(state: DepartureState) -> Plan | None:
-    """Get an answer from the System Engine: without it, the containers are not known."""
-    if not state.is_hidden:
+    """Start the System Engine, or wait for it: its containers cannot be listed otherwise."""
+    if not state.is_system_engine_unreachable:
         return None
     if state.system_engine.active == "inactive":
         return change(StartUnit(paths.SYSTEM_ENGINE_UNIT))
     return wait("the System Engine to answer on its socket")
 
 
-def start_consul(state: DepartureState, way_out: str = "") -> Plan | None:
-    """Get a Consul with a leader: without it, the other nodes can be told nothing.
+def start_consul(state: DepartureState, hint: str = "") -> Plan | None:
+    """Start Consul and wait for a leader, without which the other nodes cannot be informed.
 
-    `way_out` is added to what is waited for; it says how to go on without Consul.
+    `hint` is appended to the waiting message, and says how to continue without Consul.
     """
     if not state.has_consul:
         return None
     if state.consul_answers:
         if state.leader:
             return None
-        return wait(f"Consul to have a leader, or no other node learns of this{way_out}")
+        return wait(f"Consul to have a leader, or no other node learns of this{hint}")
     container_status = state.containers.get(consul_config.CONTAINER)
     if container_status in ("created", "exited"):
         return change(StartContainer(consul_config.CONTAINER))
     unit = state.consul_unit
     if unit.enabled == "enabled" and unit.active == "inactive":
         return change(StartUnit(paths.CONSUL_UNIT))
-    return wait(f"Consul to answer on {paths.CONSUL_HTTP}{way_out}")
+    return wait(f"Consul to answer on {paths.CONSUL_HTTP}{hint}")
 
 
 def deregister_services(state: DepartureState) -> Plan | None:
@@ -202,28 +204,28 @@ def deregister_services(state: DepartureState) -> Plan | None:
 
 
 def leave_consul(state: DepartureState) -> Plan | None:
-    """End Consul for good, so that the other nodes do not count it as failed.
+    """Have Consul leave its cluster and stop, so that the other nodes do not count it as failed.
 
-    Consul ends by itself when it has left. So its container or its unit is first kept from starting
-    it again.
+    Consul exits by itself when it has left, so restarts of its container or unit are disabled
+    first.
     """
     if not state.has_consul:
         return None
     if consul_config.CONTAINER in state.containers:
-        return _end_container(state)
-    return _end_unit(state)
+        return _leave_and_remove_container(state)
+    return _leave_and_disable_unit(state)
 
 
-def _end_container(state: DepartureState) -> Plan:
+def _leave_and_remove_container(state: DepartureState) -> Plan:
     name = consul_config.CONTAINER
     if not state.consul_answers:
         return change(RemoveContainer(name))
     return change(DisableRestartPolicy(name), LeaveConsul(), RemoveContainer(name))
 
 
-def _end_unit(state: DepartureState) -> Plan:
+def _leave_and_disable_unit(state: DepartureState) -> Plan:
     changes: list[Change] = [
-        WriteFile(paths.CONSUL_MAY_END, NO_RESTART, 0o644),
+        WriteFile(paths.CONSUL_MAY_END, NO_RESTART_DROP_IN, 0o644),
         DaemonReload(),
     ]
     if state.consul_answers:

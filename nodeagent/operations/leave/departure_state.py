@@ -1,10 +1,10 @@
-"""What a node looks at before it leaves its cluster, or the role or the name that it had there.
+"""Observes a node before it leaves its cluster, or gives up its role or name there.
 
-Every run starts from what is there, so that it can go on where an earlier one was killed:
+Every run starts from the observed state, so that it can continue where an earlier run was killed:
 
-- The node's record (identity.json) says that it is in a cluster; it is removed last of all.
+- The node's record (identity.json) says that it is in a cluster. It is removed last of all.
 - Consul's container, or its enabled unit, means that Consul has not left its cluster yet.
-- The key `nodes/NODE/leaving` in Consul holds what this node and the servers have told each other.
+- The key `nodes/NODE/leaving` in Consul records the progress, for this node and the servers.
 
 See `docs/decisions/0016-leaving-by-what-is-there.md`.
 """
@@ -31,7 +31,7 @@ from nodeagent.steps.node.identity import former_name, recorded_role
 from nodeagent.steps.records import swarm_record
 from nodeagent.steps.swarm import swarm_nodes
 
-# Files about a cluster that this node is in no more, beside its record.
+# The files, other than identity.json, that are obsolete once this node has left its cluster.
 CLUSTER_FILES = (
     paths.SWARM_MODE,
     paths.NODE_TOKEN,
@@ -48,7 +48,7 @@ _NO_UNIT = Unit("not-found", "inactive")
 
 @dataclass(frozen=True)
 class DepartureState:
-    """This node's part in its cluster; some fields are empty where nobody could be asked."""
+    """This node's part in its cluster; a field is empty if its source does not answer."""
 
     node: str  # its name in the cluster
     identity: str | None  # the text of identity.json; None: it is in no cluster
@@ -60,35 +60,37 @@ class DepartureState:
     swarm: SwarmInfo | None = None  # None: the Engine does not answer
     nodes: tuple[SwarmNode, ...] | None = None  # None: no manager, or one without a quorum
     tasks: int = 0  # of services, on this node; as a manager counts them
-    has_tasks: bool = False  # by its own Engine
-    engine_parts: tuple[tuple[AnyStep, Any], ...] = ()  # a classic Swarm's steps, and what they see
+    has_tasks: bool = False  # according to its own Engine
+    # The steps of a classic Swarm, each with its observed state.
+    classic_steps: tuple[tuple[AnyStep, Any], ...] = ()
 
     system_engine: Unit = _NO_UNIT
     containers: Mapping[str, str] = field(default_factory=dict)  # the System Engine's, with status
-    is_hidden: bool = False  # the containers are not known: the System Engine does not answer
+    is_system_engine_unreachable: bool = False  # it does not answer, so its containers are unknown
     consul_unit: Unit = _NO_UNIT
 
     consul_answers: bool = False
-    leader: str = ""  # Consul's; "" also while the first one of a new cluster makes its tokens
+    leader: str = ""  # Consul's; also "" while a new cluster's first leader creates its tokens
     voters: tuple[str, ...] = ()  # Consul's servers with a vote; only for a server
     alive: tuple[str, ...] = ()  # Consul's servers that answer; only for a server
     entries: Entries | None = None  # None: no leader, or it does not know our token
-    machine: str = ""  # Consul's id of this node, where a server could move its tasks
+    machine: str = ""  # this node's id in Consul, if a server can move its tasks
     services: tuple[str, ...] = ()  # ids of what this node has registered in Consul
 
     consul_data: tuple[str, ...] = ()  # names in Consul's data directory
     cluster_files: tuple[str, ...] = ()  # those of CLUSTER_FILES that are there
     secrets: ServerSecrets | None = field(default=None, repr=False)  # only for a server
-    problem: str = ""  # why the secrets of a server cannot be read
-    secrets_copies: tuple[str, ...] = ()  # names of earlier secrets.json, kept by changes of it
-    kept: tuple[str, ...] = ()  # directories where `recover` or a copied disk left a server's data
+    secrets_problem: str = ""  # why the secrets of a server cannot be read
+    secrets_copies: tuple[str, ...] = ()  # file names of saved earlier versions of secrets.json
+    # Where `recover` or a cloned disk has left a server's data.
+    server_data_directories: tuple[str, ...] = ()
 
     @property
     def was_server(self) -> bool:
         return self.role == "server"
 
     @property
-    def own(self) -> SwarmNode | None:
+    def own_swarm_node(self) -> SwarmNode | None:
         """This node as the managers list it."""
         if self.swarm is None or self.nodes is None:
             return None
@@ -111,7 +113,7 @@ class DepartureState:
 def observe(spec: NodeSpec, host: Host) -> DepartureState:
     state = _observe_machine(spec, host)
     state = _with_containers(host, state)
-    state = _with_engine_parts(spec, host, state)
+    state = _with_classic_steps(spec, host, state)
     is_or_was_server = spec.is_server or state.was_server
     if spec.is_secured and is_or_was_server:
         state = _with_secrets(host, state)
@@ -121,11 +123,11 @@ def observe(spec: NodeSpec, host: Host) -> DepartureState:
         return state
     if _is_clusters_swarm(spec, host, state, state.swarm):
         return _with_tasks(spec, host, state)
-    return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # the owner's: it stays in that
+    return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # it stays in the owner's Swarm
 
 
 def _observe_machine(spec: NodeSpec, host: Host) -> DepartureState:
-    """Read this machine's own files and units, and ask its Engine."""
+    """Read this machine's own files and units, and query its Engine."""
     engine_info = host.engine.info()
     identity = host.files.read(paths.IDENTITY)
     host_name = host.network.hostname()
@@ -142,7 +144,7 @@ def _observe_machine(spec: NodeSpec, host: Host) -> DepartureState:
         consul_data=host.files.names(paths.CONSUL_DATA),
         cluster_files=_cluster_files(host),
         secrets_copies=_secrets_copies(host),
-        kept=_kept_directories(host),
+        server_data_directories=_server_data_directories(host),
         now_s=host.clock.now(),
     )
 
@@ -159,20 +161,20 @@ def _secrets_copies(host: Host) -> tuple[str, ...]:
     return tuple(copies)
 
 
-def _kept_directories(host: Host) -> tuple[str, ...]:
-    kept = []
+def _server_data_directories(host: Host) -> tuple[str, ...]:
+    directories = []
     for directory in (paths.RECOVERY_COPIES, paths.QUARANTINE):
         if host.files.names(directory):
-            kept.append(str(directory))
-    return tuple(kept)
+            directories.append(str(directory))
+    return tuple(directories)
 
 
 def _with_containers(host: Host, state: DepartureState) -> DepartureState:
     unit = state.system_engine
     if not unit.is_active or host.system_engine.info() is None:
-        is_noted = host.files.exists(paths.CONSUL_IN_ENGINE)
-        is_hidden = unit.exists and (unit.enabled == "enabled" or is_noted)
-        return replace(state, is_hidden=is_hidden)
+        has_consul_marker = host.files.exists(paths.CONSUL_IN_ENGINE)
+        is_unreachable = unit.exists and (unit.enabled == "enabled" or has_consul_marker)
+        return replace(state, is_system_engine_unreachable=is_unreachable)
     containers = {}
     for name in _CONTAINERS:
         container = host.system_engine.container(name)
@@ -181,17 +183,17 @@ def _with_containers(host: Host, state: DepartureState) -> DepartureState:
     return replace(state, containers=containers)
 
 
-def _with_engine_parts(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
-    """In a classic Swarm, add what the steps see that gave the Engine its port and its options."""
+def _with_classic_steps(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
+    """In a classic Swarm, add the states of the steps that gave the Engine its port and options."""
     recorded_mode = host.files.read(paths.SWARM_MODE) or ""
     if recorded_mode.strip() != "classic":
         return state
-    native_spec = out_of_classic(spec)
-    engine_parts = []
+    native_spec = as_native_spec(spec)
+    classic_steps = []
     for step in (engine_port.STEP, engine.STEP):
         step_state = step.observe(native_spec, host)
-        engine_parts.append((step, step_state))
-    return replace(state, engine_parts=tuple(engine_parts))
+        classic_steps.append((step, step_state))
+    return replace(state, classic_steps=tuple(classic_steps))
 
 
 def _with_secrets(host: Host, state: DepartureState) -> DepartureState:
@@ -199,7 +201,7 @@ def _with_secrets(host: Host, state: DepartureState) -> DepartureState:
         secrets = load(paths.SECRETS, "server", host.files, host.pki)
     except SpecError as error:
         problem = error.problems[0]._replace(hint="")
-        return replace(state, problem=str(problem))
+        return replace(state, secrets_problem=str(problem))
     if not isinstance(secrets, ServerSecrets):
         return state
     return replace(state, secrets=secrets)
@@ -264,11 +266,11 @@ def _with_consul_servers(host: Host, state: DepartureState) -> DepartureState:
     )
 
 
-def out_of_classic(spec: NodeSpec) -> NodeSpec:
-    """Return the spec of the same node in a native Swarm, which has nothing of a classic one.
+def as_native_spec(spec: NodeSpec) -> NodeSpec:
+    """Return this node's spec with `swarm.mode: native`.
 
-    The steps `port` and `engine` undo their part by it without the cluster's keys and tokens, which
-    may be gone already.
+    With it, the steps `port` and `engine` undo their changes for a classic Swarm without needing
+    the cluster's keys and tokens, which may be gone already.
     """
     native_swarm = replace(spec.swarm, mode="native")
     return replace(spec, swarm=native_swarm)
@@ -278,17 +280,18 @@ def _is_clusters_swarm(spec: NodeSpec, host: Host, state: DepartureState, swarm:
     """Whether this Engine's Swarm is the cluster's, and not one of the machine's owner."""
     keys = swarm_record.Keys.of(spec)
     record = state.entry(keys.worker_entry)
-    if swarm.cluster_id in record.value:  # also where a join never ended, and there is no id yet
+    if swarm.cluster_id in record.value:  # also if a join never finished, and there is no id yet
         return True
     if swarm.labels.get(CLUSTER_LABEL) == spec.cluster:
         return True
-    return is_registered(host, swarm)
+    return is_registered_in_consul(host, swarm)
 
 
-def is_registered(host: Host, swarm: SwarmInfo) -> bool:
-    """Whether this node told its cluster the id that its Engine has in this Swarm.
+def is_registered_in_consul(host: Host, swarm: SwarmInfo) -> bool:
+    """Whether this node has registered its Engine's id in this Swarm with Consul.
 
-    Consul's agent keeps what it registers on disk, so this needs neither Consul nor a quorum.
+    Consul's agent stores its registrations on disk, so this needs neither a running Consul nor a
+    quorum.
     """
     services = paths.CONSUL_DATA / "services"
     for name in host.files.names(services):

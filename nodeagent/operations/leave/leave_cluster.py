@@ -1,15 +1,16 @@
-"""This node leaves its cluster (`nodeagent leave`).
+"""Takes this node out of its cluster (`nodeagent leave`).
 
-Other nodes take its place first: its tasks move, its votes go, and only then does it leave the
-Swarm, and Consul last, because it speaks to the servers through Consul. The order stands in `diff`.
+Other nodes take over first: its tasks move, and it gives up its votes. Only then does it leave the
+Swarm. It leaves Consul last, because it communicates with the servers through Consul. `diff` has
+the order.
 
-Its tasks move without a gap where a server can do that (`steps/drain/`). In any case, a worker asks
-the servers to drain it, and they say when no task is left on it. A server drains itself and gives
-up its part in the managers' quorum. `--without-quorum` is for a cluster that does not answer any
-more, or that would lose its quorum without this node.
+Its tasks move without downtime if a server can arrange that (`features/drain/`). In any case, a
+worker asks the servers to drain it, and they confirm when no task is left on it. A server drains
+itself and leaves the managers' quorum. `--without-quorum` is for a cluster that no longer answers,
+or that would lose its quorum without this node.
 
-`departure_state.py` has what is observed, and `departure.py` what a node also does when it changes
-its role or its name (`role_change.py`, the step `role` of the agent's loop).
+`departure_state.py` observes the node. `departure.py` has the plans that are shared with a change
+of role or name (`role_change.py`, the step `role` of the agent's loop).
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from nodeagent.steps.consul import consul_config
 from nodeagent.steps.records.drain_records import LEAVE, Answer, Request
 from nodeagent.steps.records.kv_keys import Keys
 
-_ALL_THE_SAME = "nodeagent leave --without-quorum"
-_LEAVE = LeaveSwarm("this node leaves its cluster")
+_LEAVE_ANYWAY = "nodeagent leave --without-quorum"
+_LEAVE_SWARM = LeaveSwarm("this node leaves its cluster")
 
 
 def diff(
@@ -43,7 +44,7 @@ def diff(
 ) -> Plan:
     """Leave the cluster: the Swarm first, then Consul, and this node's record last.
 
-    `attempt` is a number that tells this run from earlier ones.
+    `attempt` is a number that distinguishes this run from earlier ones.
     """
     if state.identity is None:
         return done(
@@ -55,35 +56,39 @@ def diff(
         or _stop_agent(state)
         or _leave_swarm(spec, state, without_quorum=without_quorum)
         or _undo_classic_swarm(spec, state)
-        or _tell_servers(spec, state)
+        or _report_departure(spec, state)
         or departure.leave_consul(state)
         or _forget_cluster(state)
     )
 
 
 def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
-    """Have the quorum spare this node, and everybody there whom leaving takes."""
+    """Check that the quorum survives without this node, and start the daemons that are needed."""
     if without_quorum:
         return departure.start_system_engine(state)
     return (
-        departure.keep_quorum(spec, state, f"{departure.MORE_SERVERS}; or {_ALL_THE_SAME}")
+        departure.block_if_quorum_at_risk(
+            spec, state, f"{departure.ADD_SERVER_FIX}; or {_LEAVE_ANYWAY}"
+        )
         or departure.start_system_engine(state)
-        or departure.start_consul(state, f"; to leave anyway: {_ALL_THE_SAME}")
+        or departure.start_consul(state, f"; to leave anyway: {_LEAVE_ANYWAY}")
     )
 
 
 def _move_tasks(spec: NodeSpec, state: DepartureState, attempt: str) -> Plan | None:
-    """Have this node's tasks run elsewhere, while it is still a member like any other."""
+    """Have the servers move this node's tasks to others while it is still a regular member."""
     if not state.machine:
         return None
     keys = Keys(spec.key_prefix)
-    asked = state.entry(keys.drain(state.node))
+    request_entry = state.entry(keys.drain(state.node))
     request = Request(attempt, LEAVE, state.machine)
-    if Request.parse(asked.value) != request:
+    if Request.parse(request_entry.value) != request:
         if not state.has_tasks:
             return None
         reason = "ask the servers to start this node's tasks on others"
-        return change(UpdateRecord(keys.drain(state.node), request.dump(), asked.index, reason))
+        return change(
+            UpdateRecord(keys.drain(state.node), request.dump(), request_entry.index, reason)
+        )
     answer = Answer.parse(state.entry(keys.drained(state.node)).value)
     if answer is None or answer.id != attempt:
         return wait("a server to move this node's tasks")
@@ -111,32 +116,32 @@ def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool)
         return None
     if state.swarm.is_manager:
         return _leave_swarm_as_manager(spec, state, without_quorum=without_quorum)
-    notice = departure.read_notice(spec, state)
-    if notice.phase == "drained" or without_quorum:  # the Swarm moves its tasks when it is gone
-        return change(_LEAVE)
+    record = departure.read_leaving_record(spec, state)
+    if record.phase == "drained" or without_quorum:  # the Swarm moves its tasks when it is gone
+        return change(_LEAVE_SWARM)
     if state.entries is None:
         drain = f"docker node update --availability drain {state.node}"
         return block(
             "the servers do not know this node's token any more, so it cannot ask them for "
             "anything",
-            fix=f"on a server: {drain}; then here: {_ALL_THE_SAME}",
+            fix=f"on a server: {drain}; then here: {_LEAVE_ANYWAY}",
         )
-    if notice.phase != "asked":
+    if record.phase != "asked":
         reason = "ask the servers to move this node's tasks to others"
-        return departure.write_notice(notice, "asked", reason)
+        return departure.write_leaving_record(record, "asked", reason)
     return wait("a server to confirm that no task of a service is left on this node")
 
 
 def _leave_swarm_as_manager(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan:
-    """Move this manager's tasks away and have it be a worker, which can leave."""
-    own = state.own
-    notice = departure.read_notice(spec, state)
-    is_noted = notice.phase == "drained"
+    """Drain this manager and demote it to a worker, which can leave."""
+    own = state.own_swarm_node
+    record = departure.read_leaving_record(spec, state)
+    is_recorded_as_drained = record.phase == "drained"
     if own is None:
         if without_quorum:
-            return change(_LEAVE)
-        if is_noted:  # it is demoted, so the managers do not answer its Engine any more
-            return wait(departure.DEMOTION)
+            return change(_LEAVE_SWARM)
+        if is_recorded_as_drained:  # it is demoted, so the managers no longer answer its Engine
+            return wait(departure.AWAITED_DEMOTION)
         return wait("the Swarm's managers to have a quorum")
     if own.availability != "drain":
         reason = f"drain {own.name}, which leaves"
@@ -145,20 +150,20 @@ def _leave_swarm_as_manager(spec: NodeSpec, state: DepartureState, *, without_qu
         return wait(f"{state.tasks} tasks of services to move to other nodes")
     is_manager = own.role == "manager"
     if is_manager and not departure.can_demote(state):
-        return change(_LEAVE)  # by --without-quorum: else `keep_quorum` blocks a server
-    if state.entries is not None and not is_noted:
+        return change(_LEAVE_SWARM)  # only with --without-quorum; otherwise `_prepare` has blocked
+    if state.entries is not None and not is_recorded_as_drained:
         reason = "record that this node is drained"
-        return departure.write_notice(notice, "drained", reason)
+        return departure.write_leaving_record(record, "drained", reason)
     if is_manager:
         return departure.demote(own)
-    return wait(departure.DEMOTION)
+    return wait(departure.AWAITED_DEMOTION)
 
 
 def _undo_classic_swarm(spec: NodeSpec, state: DepartureState) -> Plan | None:
-    """Take a classic Swarm's containers and the Engine's options for it from this node.
+    """Remove a classic Swarm's containers, and the Engine's options for that Swarm.
 
-    The Engine keeps its networks in Consul there, so it cannot go on as it is. The options of a
-    native Swarm stay until `nodeagent reset`.
+    In a classic Swarm the Engine stores its networks in Consul, so it cannot keep those options.
+    The options of a native Swarm stay until `nodeagent reset`.
     """
     removals = []
     for name in state.containers:
@@ -166,7 +171,7 @@ def _undo_classic_swarm(spec: NodeSpec, state: DepartureState) -> Plan | None:
             removals.append(RemoveContainer(name))
     if removals:
         return change(*removals)
-    for step, step_state in state.engine_parts:
+    for step, step_state in state.classic_steps:
         assert step.undo is not None
         plan = step.undo(spec, step_state)
         if not plan.is_done:
@@ -174,21 +179,21 @@ def _undo_classic_swarm(spec: NodeSpec, state: DepartureState) -> Plan | None:
     return None
 
 
-def _tell_servers(spec: NodeSpec, state: DepartureState) -> Plan | None:
-    """Take this node's services out of Consul, and say there that it has left."""
+def _report_departure(spec: NodeSpec, state: DepartureState) -> Plan | None:
+    """Deregister this node's services from Consul, and record there that it has left."""
     if state.entries is None:
         return None
     if state.services:
         return departure.deregister_services(state)
-    notice = departure.read_notice(spec, state)
-    if notice.phase == "left":
+    record = departure.read_leaving_record(spec, state)
+    if record.phase == "left":
         return None
     reason = "tell the servers that this node has left"
-    return departure.write_notice(notice, "left", reason)
+    return departure.write_leaving_record(record, "left", reason)
 
 
 def _forget_cluster(state: DepartureState) -> Plan:
-    """Be ready to join any cluster. Consul's data is set aside, and the record goes last."""
+    """Prepare to join any cluster: move Consul's data away, and remove identity.json last."""
     changes: list[Change] = []
     unit = state.system_engine
     is_in_use = unit.enabled == "enabled" or unit.is_active
@@ -206,7 +211,7 @@ def _forget_cluster(state: DepartureState) -> Plan:
     return change(*changes)
 
 
-ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.settle)
+ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.diff)
 
 
 def leave(*, without_quorum: bool, attempt: str = "1") -> AnyStep:

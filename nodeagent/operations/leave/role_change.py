@@ -1,14 +1,14 @@
-"""A node takes up the role of its spec, or the name of its machine.
+"""Changes a node's role to that of its spec, or its name to the machine's host name.
 
 The node's record (identity.json) has the role and the name that it has in its cluster. While the
-spec or the machine has another one, the agent runs this step before all others, and the node first
-gives up what it was. The record is written last, and then the usual steps begin anew.
+spec or the machine has a different one, the agent runs this step before all others, and the node
+first gives up its old role or name. The record is written last, and then the usual steps run again.
 
-- A worker that is to be a server needs the cluster's secrets; the rest is up to the steps.
-- A server that is to be a worker must not keep the cluster's keys, which Consul's data hold, too.
-- A worker with a new name needs a new token, because a token is good for one name.
+- A worker that becomes a server needs the cluster's secrets; the usual steps do the rest.
+- A server that becomes a worker must not keep the cluster's keys, which are also in Consul's data.
+- A worker with a new name needs a new token, because a token is valid for one name.
 
-It stays in the Swarm throughout, and its containers run on.
+The node stays in the Swarm throughout, and its containers keep running.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node.identity import recorded_role
 from nodeagent.steps.records import kv_keys
 
-_BRING_SECRETS = (
-    f"bring a server's secrets.json: nodeagent install --spec {paths.SPEC} --secrets FILE; or put "
-    f"role: worker back"
+_PROVIDE_SECRETS_FIX = (
+    f"bring a server's secrets.json: nodeagent install --spec {paths.SPEC} --secrets FILE; or go "
+    "back to role: worker"
 )
 
 
-def settle(spec: NodeSpec, state: DepartureState) -> Plan:
-    """Be in the cluster in the role of the spec, and under the name of the machine."""
+def diff(spec: NodeSpec, state: DepartureState) -> Plan:
+    """Plan a pending change of role, or else of host name."""
     if state.new_name and state.role == spec.role:
         return _rename(spec, state)
     return change_role(spec, state)
 
 
 def _rename(spec: NodeSpec, state: DepartureState) -> Plan:
-    """End what was there under the old name; the steps begin anew under the new one."""
+    """Leave Consul under the old name; the usual steps then join it under the new one."""
     plan = (
         departure.start_system_engine(state)
         or departure.start_consul(state)
@@ -60,23 +60,23 @@ def _rename(spec: NodeSpec, state: DepartureState) -> Plan:
 
 
 def _leave_old_name(spec: NodeSpec, state: DepartureState) -> Plan | None:
-    """Tell the servers that nobody has the old name any more, so that they forget it."""
+    """Record that the node with the old name has left, so that the servers remove it."""
     if state.entries is None:
         return None
     keys = kv_keys.Keys(spec.key_prefix)
     key = keys.leaving(state.node)
-    notice = state.entry(key)
-    if notice.value.startswith("left "):
+    entry = state.entry(key)
+    if entry.value.startswith("left "):
         return None
     swarm_id = "-"  # for none
     if state.swarm and state.swarm.node_id:
         swarm_id = state.swarm.node_id
     reason = f"tell the servers that {state.node} is {state.new_name} now"
-    return change(UpdateRecord(key, f"left {swarm_id}", notice.index, reason))
+    return change(UpdateRecord(key, f"left {swarm_id}", entry.index, reason))
 
 
 def change_role(spec: NodeSpec, state: DepartureState) -> Plan:
-    """Leave the role that the record names, so that the one of the spec can be taken up."""
+    """Give up the recorded role, so that the usual steps can set up the role of the spec."""
     present_role = recorded_role(state.identity)
     if present_role in ("", spec.role):
         return done(f"{spec.role}, as its spec says")
@@ -86,20 +86,22 @@ def change_role(spec: NodeSpec, state: DepartureState) -> Plan:
 
 
 def _become_server(spec: NodeSpec, state: DepartureState) -> Plan:
-    if state.problem:
-        return block(f"this worker is to be a server: {state.problem}", fix=_BRING_SECRETS)
+    if state.secrets_problem:
+        return block(
+            f"this worker is to be a server: {state.secrets_problem}", fix=_PROVIDE_SECRETS_FIX
+        )
     return change(_update_identity(state, "role", spec.role))
 
 
 def _become_worker(spec: NodeSpec, state: DepartureState) -> Plan:
-    if state.kept:
-        directories = " and ".join(state.kept)
+    if state.server_data_directories:
+        directories = " and ".join(state.server_data_directories)
         return block(
             f"{directories} may hold the cluster's keys, which a worker may not have",
             fix="move that to another machine, or remove it",
         )
     return (
-        departure.keep_quorum(spec, state, departure.MORE_SERVERS)
+        departure.block_if_quorum_at_risk(spec, state, departure.ADD_SERVER_FIX)
         or departure.start_system_engine(state)
         or departure.start_consul(state)
         or _give_up_server_name(spec, state)
@@ -121,12 +123,12 @@ def _give_up_server_name(spec: NodeSpec, state: DepartureState) -> Plan | None:
 
 
 def _stop_managing(state: DepartureState) -> Plan | None:
-    """Be a worker in the Swarm."""
-    own = state.own
+    """Demote this node to a worker in the Swarm, and wait until that has taken effect."""
+    own = state.own_swarm_node
     if own is not None and own.role == "manager":
         return departure.demote(own)
     if state.swarm is not None and state.swarm.is_manager:
-        return wait(departure.DEMOTION)
+        return wait(departure.AWAITED_DEMOTION)
     return None
 
 

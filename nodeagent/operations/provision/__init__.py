@@ -1,1 +1,1 @@
-"""Makes nodes of machines: by `install`, over SSH, from user-data, or from an image."""
+"""Turns machines into nodes: with `install`, over SSH, from user-data, or from an image."""

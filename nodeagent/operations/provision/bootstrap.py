@@ -1,11 +1,11 @@
-"""`nodeagent bootstrap`: machines that are there become a cluster, over SSH.
+"""Turns existing machines into a cluster, over SSH (`nodeagent bootstrap`).
 
-Each machine gets the files that it would have found in its user-data, and goes on by itself from
-there. The program is sent to one server, from which the others fetch it. At the end the owner has
-user-data for further machines.
+Each machine gets the files that it would have found in its user-data, and continues by itself from
+there. The program is uploaded to one server, from which the others fetch it. At the end the owner
+has user-data for further machines.
 
-Nothing is recorded here: what a machine is already is asked of the machine. So the same command
-goes on after a break, and adds the new machines of a longer list to a running cluster.
+No state is kept on the owner's computer: each machine reports its own. So the same command
+continues after an interruption, and adds the new machines of a longer list to a running cluster.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from nodeagent.errors import (
 )
 from nodeagent.features.backups.restore_source import Source
 from nodeagent.features.ports import step as ports
+from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, Files, Pki, Shell, Web
 from nodeagent.operations.provision import (
     baked_settings,
@@ -42,26 +43,26 @@ from nodeagent.operations.provision import (
     preflight,
 )
 from nodeagent.operations.provision.cloud_config import StagedFile
-from nodeagent.operations.provision.cluster_yaml import OwnersFile
+from nodeagent.operations.provision.cluster_yaml import ClusterYaml
 from nodeagent.operations.provision.machine_addresses import check_owners_address, with_own_address
 from nodeagent.operations.provision.machine_list import FactsByName, MachineFacts, Target
 from nodeagent.spec import spec
 from nodeagent.spec.spec import NEW_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 
-PATIENCE_S = 600.0  # for a machine to boot, and for a node to be ready
-LOGIN_S = 90.0  # for one that answers and refuses the login
-PAUSE_S = 7.0  # between two attempts: `ufw limit ssh` refuses the sixth in 30 s, and all after it
-COMMAND_S = 60.0  # for a command that only looks
-INSTALL_S = 1500.0  # a plain image gets a Docker Engine first
-MAX_AT_ONCE = 16  # machines
-# cloud-init may still install packages, and would run the script beside this.
-INSTALL = f"""
+READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
+LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
+RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
+COMMAND_TIMEOUT_S = 60.0  # for a read-only command
+INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
+MAX_PARALLEL = 16  # machines
+# cloud-init may still be installing packages, and would run the script concurrently with this.
+INSTALL_SCRIPT = f"""
 ! command -v cloud-init >/dev/null || cloud-init status --wait >/dev/null || :
 tar -x --no-same-owner -C / && exec sh {paths.CLOUD_INIT_SCRIPT}
 """
-# Keeps a file as $1, whose sha256 is $2. One that did not arrive whole never gets that name, by
-# which other machines ask for it.
-KEEP = """
+# Stores standard input as the file $1 if its SHA-256 is $2. An incomplete upload never gets that
+# name, by which other machines request it.
+UPLOAD_SCRIPT = """
 mkdir -p "${1%/*}" && cat >"$1.part" &&
 echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 """
@@ -72,14 +73,14 @@ FilesByRole = dict[Role, tuple[StagedFile, ...]]
 
 
 @dataclass(frozen=True)
-class Order:
-    """What the owner asks for."""
+class BootstrapRequest:
+    """The arguments of one `nodeagent bootstrap`."""
 
     name: str  # the cluster's
     targets: tuple[Target, ...]
     program: Path  # the file of a release
-    may_be_open: bool = False  # no firewall is before open ports, and that is meant
-    source: Source | None = None  # the backup that the cluster is to begin with
+    may_be_open: bool = False  # --open: the cluster's ports may be reachable without a firewall
+    source: Source | None = None  # the backup to restore the cluster from
 
     @property
     def directory(self) -> Path:
@@ -93,7 +94,7 @@ class Order:
 
 @dataclass(frozen=True)
 class Bootstrap:
-    """Makes nodes of machines; `say` gets a line for each thing that is done."""
+    """Turns machines into nodes; `say` prints a line of progress."""
 
     shell: Shell
     files: Files
@@ -102,61 +103,62 @@ class Bootstrap:
     clock: Clock
     say: Callable[[str], None]
 
-    def run(self, order: Order) -> list[Path]:
+    def run(self, request: BootstrapRequest) -> list[Path]:
         """Return the files with user-data for further machines, once all nodes are ready.
 
         Raises UsageError and RefusedError with nothing changed on any machine, and HostError when
         one cannot be reached or does not become ready.
         """
-        facts = self.look(order.targets)
-        preflight.check_each(order.targets, facts, order.name)
-        order = replace(order, targets=self._with_roles(order.targets, facts))
-        nodes = [target for target in order.targets if facts[target.name].cluster]
-        running_servers = [server for server in order.servers if server in nodes]
-        if order.source is not None:
-            _check_restoration(order.source, running_servers, facts)
+        facts = self.inspect_all(request.targets)
+        preflight.check_machines(request.targets, facts, request.name)
+        request = replace(request, targets=self._with_roles(request.targets, facts))
+        nodes = [target for target in request.targets if facts[target.name].cluster]
+        running_servers = [server for server in request.servers if server in nodes]
+        if request.source is not None:
+            _check_servers_are_new(request.source, running_servers, facts)
         if running_servers:
-            self._compare_owners_file(order, running_servers[0], nodes, facts)
+            self._check_cluster_yaml(request, running_servers[0], nodes, facts)
         addresses = []
-        if len(nodes) < len(order.targets):
-            addresses = self._make_nodes(order, facts, running_servers)
+        if len(nodes) < len(request.targets):
+            addresses = self._make_nodes(request, facts, running_servers)
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
-        self.at_once(lambda target: self.install(target, ()), unfinished)
-        self.at_once(self.wait_ready, order.targets)
-        files = self.write_user_data(order)
-        for line in exposure.report(self.shell, self._spec_in(files[0]), order.targets, addresses):
+        self.in_parallel(lambda target: self.install(target, ()), unfinished)
+        self.in_parallel(self.wait_ready, request.targets)
+        files = self.write_user_data(request)
+        cluster = self._spec_in_user_data(files[0])
+        for line in exposure.report(self.shell, cluster, request.targets, addresses):
             self.say(line)
         return files
 
     def _make_nodes(
-        self, order: Order, facts: FactsByName, running_servers: Sequence[Target]
+        self, request: BootstrapRequest, facts: FactsByName, running_servers: Sequence[Target]
     ) -> list[str]:
-        """Check the machines that are no nodes yet, install them, and return their addresses."""
-        targets = [target for target in order.targets if not facts[target.name].cluster]
+        """Check and install the machines that are not nodes yet, and return their addresses."""
+        targets = [target for target in request.targets if not facts[target.name].cluster]
         server = next(iter(running_servers), None)
-        preflight.check_processors(targets, facts, server or order.program)
+        preflight.check_processors(targets, facts, server or request.program)
         preflight.check_host_names(targets, facts)
         images = _baked_sections(targets, facts)
-        owners = self._owners_file(order)
+        cluster_yaml = self._read_cluster_yaml(request)
         cluster: Cluster
         if server is not None:
-            staged = self.files_from(server, targets)
+            staged = self.files_from_server(server, targets)
             node_yaml = staged[targets[0].role][0].text
             cluster = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
-            targets = _with_addresses(targets, facts, cluster.address, owners)
+            targets = _with_addresses(targets, facts, cluster.address, cluster_yaml)
         else:
-            targets = _with_addresses(targets, facts, owners.address, owners)
-            cluster = self.cluster(order, _new_cluster(order.name, targets, facts), images)
-            if order.source is None:  # else it stays as it was: surviving workers may not knock
+            targets = _with_addresses(targets, facts, cluster_yaml.address, cluster_yaml)
+            cluster = self.cluster(request, _new_cluster(request.name, targets, facts), images)
+            if request.source is None:  # a restore keeps it: surviving workers may not port-knock
                 cluster = exposure.with_closed_ports(cluster, targets)
-        place = f"{paths.SPEC} of each node" if server else str(owners.path)
+        spec_location = f"{paths.SPEC} of each node" if server else str(cluster_yaml.path)
         if cluster.ports.is_cluster_closed:
-            preflight.check_nftables(targets, facts, place)
-        elif not order.may_be_open:
-            for line in exposure.check_firewall(self.shell, cluster, targets, facts, place):
+            preflight.check_nftables(targets, facts, spec_location)
+        elif not request.may_be_open:
+            for line in exposure.check_firewall(self.shell, cluster, targets, facts, spec_location):
                 self.say(line)
         if server is None:
-            staged = self.first_files(order, targets, cluster)
+            staged = self.files_for_first_nodes(request, targets, cluster)
         self._install_all(targets, facts, staged, cluster)
         return [target.address for target in targets]
 
@@ -174,79 +176,80 @@ class Bootstrap:
                     f"`address: {cluster.address}` does not single out there"
                 )
             image = images.get(target.name, {})
-            self._tell_of(target, facts[target.name], image, files[target.name])
-        self.at_once(lambda target: self.install(target, files[target.name]), targets)
+            self._warn_of_differences(target, facts[target.name], image, files[target.name])
+        self.in_parallel(lambda target: self.install(target, files[target.name]), targets)
 
-    def write_user_data(self, order: Order) -> list[Path]:
-        """Write the user-data that the first server makes, and return its files."""
+    def write_user_data(self, request: BootstrapRequest) -> list[Path]:
+        """Write the user-data that the first server generates, and return the files' paths."""
         user_data: dict[Path, str] = {}
         for role in ("server", "worker"):
-            file = order.directory / f"{role}.yaml"
-            user_data[file] = self._user_data(order.servers[0], role)
-        cluster_files.write(user_data, self.files)
-        self.say(f"ports: {ports.message(self._spec_in(file).ports)}")
+            file = request.directory / f"{role}.yaml"
+            user_data[file] = self._fetch_user_data(request.servers[0], role)
+        cluster_files.replace_user_data(user_data, self.files)
+        self.say(f"ports: {ports.message(self._spec_in_user_data(file).ports)}")
         return list(user_data)
 
-    def _spec_in(self, user_data: Path) -> Spec:
+    def _spec_in_user_data(self, user_data: Path) -> Spec:
         node_yaml = cloud_config.files_of(self.files.read(user_data) or "")[0].text
         return spec.parse(node_yaml, str(user_data), Spec)
 
-    def at_once(self, do: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
-        """Do it with all machines at the same time; return the results in the targets' order."""
-        with ThreadPoolExecutor(MAX_AT_ONCE) as pool:
-            return list(pool.map(do, targets))
+    def in_parallel(self, action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
+        """Call `action` for all machines in parallel; return the results in the targets' order."""
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            return list(pool.map(action, targets))
 
-    # -- what the machines are
+    # -- inspecting the machines
 
-    def look(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
-        """Return what each machine is, by its name, once it can be asked.
+    def inspect_all(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
+        """Return the facts about each machine by its name, waiting until it accepts logins.
 
-        Raises AnotherKey with all machines that may be strangers, and the commands for them.
+        Raises one AnotherKey for all machines whose host key has changed, with the commands that
+        remove the old keys.
         """
         facts: dict[str, MachineFacts] = {}
-        strangers: list[AnotherKey] = []
+        key_errors: list[AnotherKey] = []
 
-        def look(target: Target) -> None:
+        def inspect_one(target: Target) -> None:
             try:
-                facts[target.name] = self._look(target)
+                facts[target.name] = self._inspect(target)
             except AnotherKey as error:
-                strangers.append(error)
+                key_errors.append(error)
 
-        self.at_once(look, targets)
-        if strangers:
+        self.in_parallel(inspect_one, targets)
+        if key_errors:
             raise AnotherKey(
-                ", ".join(stranger.target for stranger in strangers),
-                ", ".join(stranger.keys for stranger in strangers),
-                " && ".join(stranger.commands for stranger in strangers),
+                ", ".join(key_error.target for key_error in key_errors),
+                ", ".join(key_error.keys for key_error in key_errors),
+                " && ".join(key_error.commands for key_error in key_errors),
             )
         return facts
 
-    def _look(self, target: Target) -> MachineFacts:
-        """Ask one machine, however long it still boots; raises NotReached after PATIENCE_S."""
-        began_s = self.clock.monotonic()
-        is_first_attempt = True
-        while True:
+    def _inspect(self, target: Target) -> MachineFacts:
+        """Return one machine's facts, waiting for it to boot; raises NotReached on a timeout."""
+        errors: list[NotReached] = []
+        for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
             try:
-                output = self.ask(target, machine_list.LOOK)
-                return machine_list.read_answer(target.name, output)
+                output = self.ask(target, machine_list.INSPECT_SCRIPT)
+                return machine_list.parse_facts(target.name, output)
             except NotReached as error:
-                patience_s = PATIENCE_S
-                if "denied" in error.cause:  # it may answer before it has its owner's key
-                    patience_s = LOGIN_S
-                waited_s = self.clock.monotonic() - began_s
-                if waited_s > patience_s:
-                    raise
-            if is_first_attempt:
+                errors.append(error)
+            # ssh's "Permission denied": a new machine may answer before it has its owner's key.
+            if "denied" in errors[-1].cause and waited_s > LOGIN_TIMEOUT_S:
+                break
+            if len(errors) == 1:
                 self.say(f"{target.name}: wait for it to accept our login")
-            is_first_attempt = False
-            self.clock.wait(PAUSE_S)
+        raise errors[-1]
 
     def ask(self, target: Target, script: str, *arguments: str) -> str:
-        """Return what a script in Python prints there; tell of a key that is new."""
+        """Run a Python script on the machine and return its output; report a new host key."""
         was_known = self.shell.known_key(target.ssh) != ""
         try:
             return self.shell.run(
-                target.ssh, 'python3 - "$@"', *arguments, stdin=script.encode(), timeout_s=COMMAND_S
+                target.ssh,
+                'python3 - "$@"',
+                *arguments,
+                stdin=script.encode(),
+                timeout_s=COMMAND_TIMEOUT_S,
             )
         finally:
             key = "" if was_known else self.shell.known_key(target.ssh)
@@ -254,79 +257,82 @@ class Bootstrap:
                 self.say(f"{target.name}: first contact, trusted by its key {key}")
 
     def _with_roles(self, targets: Sequence[Target], facts: FactsByName) -> tuple[Target, ...]:
-        """Return the machines, nodes in the roles that they have; raises UsageError."""
-        settled = []
+        """Return the targets, with existing nodes in their present roles; raises UsageError."""
+        with_roles = []
         for target in targets:
             role = facts[target.name].role
             if role is None:
-                settled.append(target)
+                with_roles.append(target)
                 continue
             if role != target.role and not target.is_role_unclear:
                 self.say(f"{target.name}: stays a {role}; `role` in its {paths.SPEC} changes that")
-            settled.append(replace(target, role=role, is_role_unclear=False))
-        machine_list.check_roles(settled)
-        return tuple(settled)
+            with_roles.append(replace(target, role=role, is_role_unclear=False))
+        machine_list.check_roles(with_roles)
+        return tuple(with_roles)
 
-    def _owners_file(self, order: Order) -> OwnersFile:
-        file = order.directory / "cluster.yaml"
-        return OwnersFile(file, self.files.read(file) or "")
+    def _read_cluster_yaml(self, request: BootstrapRequest) -> ClusterYaml:
+        file = request.directory / "cluster.yaml"
+        return ClusterYaml(file, self.files.read(file) or "")
 
-    def _compare_owners_file(
-        self, order: Order, server: Target, nodes: Sequence[Target], facts: FactsByName
+    def _check_cluster_yaml(
+        self, request: BootstrapRequest, server: Target, nodes: Sequence[Target], facts: FactsByName
     ) -> None:
-        """Raise RefusedError where the file differs from the server that new machines go by.
+        """Raise RefusedError if cluster.yaml differs from the spec that new machines will copy.
 
-        Other nodes may differ on purpose, and are only named. Raises SpecError for a wrong file.
+        That is the spec of `server`. Other nodes may differ on purpose, and are only reported.
+        Raises SpecError if the file is invalid.
         """
-        owners = self._owners_file(order)
-        if not owners.text.strip():
+        cluster_yaml = self._read_cluster_yaml(request)
+        if not cluster_yaml.text.strip():
             return
         for target in dict.fromkeys((server, *nodes)):
             node = spec.parse(facts[target.name].spec, f"{target.name}:{paths.SPEC}", Spec)
-            differing = ", ".join(owners.differing_keys(node))
+            differing = ", ".join(cluster_yaml.differing_keys(node))
             if differing and target == server:
                 raise RefusedError(
-                    f"{owners.path} differs from {server.name} in {differing}, and bootstrap does "
-                    f"not change nodes that run: write the same into {paths.SPEC} of each node, or "
-                    f"take it out of {owners.path}"
+                    f"{cluster_yaml.path} differs from {server.name} in {differing}, and "
+                    f"bootstrap does not change nodes that run: write the same into {paths.SPEC} "
+                    f"of each node, or take it out of {cluster_yaml.path}"
                 )
             if differing:
-                self.say(f"{target.name}: keeps its own {differing}, unlike {owners.path}")
-            lacking = ", ".join(owners.lacking_keys(node))
+                self.say(f"{target.name}: keeps its own {differing}, unlike {cluster_yaml.path}")
+            lacking = ", ".join(cluster_yaml.lacking_keys(node))
             if lacking and target == server:
-                self.say(f"{server.name}: keeps {lacking}, which {owners.path} does not have")
+                self.say(f"{server.name}: keeps {lacking}, which {cluster_yaml.path} does not have")
 
-    # -- how they become nodes
+    # -- installing the nodes
 
-    def files_from(self, server: Target, targets: Sequence[Target]) -> FilesByRole:
-        """Return what adds machines to a running cluster: the user-data that a server makes."""
+    def files_from_server(self, server: Target, targets: Sequence[Target]) -> FilesByRole:
+        """Return the files for new nodes of a running cluster, from a server's user-data."""
         staged: FilesByRole = {}
         roles = {target.role for target in targets}
         for role in sorted(roles):
-            user_data = self._user_data(server, role)
-            staged[role] = _files_of(user_data, server)
+            user_data = self._fetch_user_data(server, role)
+            staged[role] = _parse_user_data(user_data, server)
         return staged
 
-    def first_files(self, order: Order, targets: Sequence[Target], cluster: Cluster) -> FilesByRole:
-        """Return what makes a cluster's first nodes, and send its first server the program.
+    def files_for_first_nodes(
+        self, request: BootstrapRequest, targets: Sequence[Target], cluster: Cluster
+    ) -> FilesByRole:
+        """Return the files for a cluster's first nodes, and upload the program to a server.
 
-        Keys that an interrupted call has made are used again.
+        Keys that an interrupted call has generated are reused.
         """
         keys = None
         server = next(target for target in targets if target.role == "server")
-        if order.source is not None:
-            keys = order.source.keys
-            sha256 = order.source.sha256
+        if request.source is not None:
+            keys = request.source.keys
+            sha256 = request.source.sha256
             cluster = replace(cluster, restore=Restore(sha256=sha256))
-            self._send(server, order.source.path, paths.RESTORE_FILES / sha256, sha256)
+            self._upload(server, request.source.path, paths.RESTORE_FILES / sha256, sha256)
         elif cluster.is_secured:
-            file = order.directory / cluster_files.SECRETS
-            keys = cluster_files.keys(file, self.files, self.pki, self.clock)
+            file = request.directory / cluster_files.SECRETS_FILE_NAME
+            keys = cluster_files.load_or_create_keys(file, self.files, self.pki, self.clock)
         # Where the owner names no source, new machines ask the cluster's servers for the program.
         if not cluster.agent.url and not cluster.agent.package:
-            digest = self.web.digest(str(order.program))
+            digest = self.web.digest(str(request.program))
             cluster = replace(cluster, agent=Agent(sha256=digest))
-            self._send(server, order.program, paths.release(digest), digest)
+            self._upload(server, request.program, paths.release(digest), digest)
 
         staged: FilesByRole = {}
         for role in {target.role for target in targets}:
@@ -338,47 +344,51 @@ class Bootstrap:
         return staged
 
     def cluster(
-        self, order: Order, found: Cluster, images: Mapping[str, Sections] | None = None
+        self,
+        request: BootstrapRequest,
+        detected: Cluster,
+        images: Mapping[str, Sections] | None = None,
     ) -> Cluster:
-        """Return the new cluster: as its owner's file says, and else as it was `found`.
+        """Return the new cluster's file: the owner's cluster.yaml, completed with defaults.
 
-        Between the two comes a backup, or else what the machines' images were baked with.
+        The defaults come from the backup, or else from the settings that the machines' images were
+        baked with, and last from `detected`.
         """
-        owners = self._owners_file(order)
-        defaults = spec.dump(found)
-        if order.source is not None:
-            defaults = _as_it_was(order.source, defaults)
+        cluster_yaml = self._read_cluster_yaml(request)
+        defaults = spec.dump(detected)
+        if request.source is not None:
+            defaults = _settings_from_backup(request.source, defaults)
         elif images:
-            defaults |= self._from_image(order, images, owners)
-        cluster = owners.parse(defaults)
-        servers = len(order.servers)
-        if cluster.cluster != order.name or cluster.servers != servers:
+            defaults |= self._settings_from_image(request, images, cluster_yaml)
+        cluster = cluster_yaml.parse(defaults)
+        servers = len(request.servers)
+        if cluster.cluster != request.name or cluster.servers != servers:
             raise UsageError(
-                f"{owners.path} is about cluster {cluster.cluster} with {cluster.servers} servers, "
-                f"and the list has {servers} for {order.name}: correct one of them"
+                f"{cluster_yaml.path} is about cluster {cluster.cluster} with {cluster.servers} "
+                f"servers, and the list has {servers} for {request.name}: correct one of them"
             )
         return cluster
 
-    def _from_image(
-        self, order: Order, images: Mapping[str, Sections], owners: OwnersFile
+    def _settings_from_image(
+        self, request: BootstrapRequest, images: Mapping[str, Sections], cluster_yaml: ClusterYaml
     ) -> Sections:
-        """Return what a server's image was baked with, and the owner's file has no word on.
+        """Return the baked settings of a server's image that cluster.yaml does not set.
 
-        No worker's image counts: its root would choose what the servers run.
+        Workers' images are ignored: otherwise root on a worker could choose what the servers run.
         """
-        server = next((server.name for server in order.servers if server.name in images), None)
+        server = next((server.name for server in request.servers if server.name in images), None)
         if server is None:
             return {}
-        owners_keys = owners.content or {}
-        taken = {key: value for key, value in images[server].items() if key not in owners_keys}
-        if taken:
-            self.say(f"{server}: the cluster takes from its baked image: {', '.join(taken)}")
-        return taken
+        keys_in_file = cluster_yaml.content or {}
+        inherited = {key: value for key, value in images[server].items() if key not in keys_in_file}
+        if inherited:
+            self.say(f"{server}: the cluster takes from its baked image: {', '.join(inherited)}")
+        return inherited
 
-    def _tell_of(
+    def _warn_of_differences(
         self, target: Target, facts: MachineFacts, image: Sections, files: Sequence[StagedFile]
     ) -> None:
-        """Say where a node of these files will not be what the list or its image promises."""
+        """Warn if this node's name will differ from the list, or its `engine` from its image."""
         if facts.hostname != target.name.lower():
             self.say(
                 f"{target.name}: the cluster will call it {facts.hostname}, which is its host name"
@@ -392,67 +402,70 @@ class Bootstrap:
                 f"and it gets the cluster's; to keep the image's, put that into {paths.SPEC} there"
             )
 
-    def _send(self, server: Target, file: Path, place: Path, digest: str) -> None:
-        """Have the other machines find a file at this server."""
+    def _upload(self, server: Target, file: Path, destination: Path, digest: str) -> None:
+        """Upload a file to a server, from which the other machines fetch it, unless it is there."""
         present = self.shell.run(
-            server.ssh, 'sha256sum <"$1" || :', str(place), timeout_s=COMMAND_S
+            server.ssh, 'sha256sum <"$1" || :', str(destination), timeout_s=COMMAND_TIMEOUT_S
         )
         if digest in present:
             return
         self.say(f"{server.name}: send {file.name}")
         content = file.read_bytes()
-        self.shell.run(server.ssh, KEEP, str(place), digest, stdin=content, timeout_s=PATIENCE_S)
+        self.shell.run(
+            server.ssh,
+            UPLOAD_SCRIPT,
+            str(destination),
+            digest,
+            stdin=content,
+            timeout_s=READY_TIMEOUT_S,
+        )
 
     def install(self, target: Target, files: Iterable[StagedFile]) -> None:
-        """Make a node of a machine, by these files and those that an earlier call has left."""
+        """Install a node from these files, and from any that an earlier call has left."""
         self.say(f"{target.name}: install nodeagent as a {target.role}")
-        content = bundle(files).reveal().encode("latin-1")
-        self.shell.run(target.ssh, INSTALL, stdin=content, timeout_s=INSTALL_S)
+        content = tar_archive(files).reveal().encode("latin-1")
+        self.shell.run(target.ssh, INSTALL_SCRIPT, stdin=content, timeout_s=INSTALL_TIMEOUT_S)
 
     def wait_ready(self, target: Target) -> None:
-        """Return when the node is ready; raises HostError after PATIENCE_S."""
-        clock = self.clock
-        end_s = clock.monotonic() + PATIENCE_S
-        while True:
-            left_s = end_s - clock.monotonic()
-            wait_s = max(left_s, 1.0)
+        """Return when the node is ready; raises HostError after `READY_TIMEOUT_S`."""
+        for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
+            left_s = max(READY_TIMEOUT_S - waited_s, 1.0)
             try:
                 self.shell.run(
                     target.ssh,
                     'nodeagent status --wait --timeout "$1" >/dev/null',
-                    f"{wait_s:.0f}",
-                    timeout_s=wait_s + COMMAND_S,
+                    f"{left_s:.0f}",
+                    timeout_s=left_s + COMMAND_TIMEOUT_S,
                 )
+            except NotReached as error:  # it may be rebooting for the kernel's options
+                failure: HostError = error
             except HostError as error:
-                # It may be rebooting for the kernel's options.
-                if isinstance(error, NotReached) and clock.monotonic() < end_s:
-                    clock.wait(PAUSE_S)
-                    continue
-                hint = f"ssh {target.ssh} nodeagent diagnose"
-                raise HostError("wait for", target.name, error.cause, hint) from error
-            self.say(f"{target.name}: ready")
-            return
+                failure = error
+                break
+            else:
+                self.say(f"{target.name}: ready")
+                return
+        hint = f"ssh {target.ssh} nodeagent diagnose"
+        raise HostError("wait for", target.name, failure.cause, hint) from failure
 
-    def _user_data(self, server: Target, role: Role) -> str:
-        """Return the user-data that a running server makes for further machines of this role.
+    def _fetch_user_data(self, server: Target, role: Role) -> str:
+        """Return the user-data that a running server generates for further machines of this role.
 
-        It knows what has changed since the cluster began: servers, keys, versions. Raises HostError
-        when it answers with anything else.
+        The server knows what has changed since the cluster was created: servers, keys and versions.
+        Raises HostError if it answers with anything else.
         """
         script = 'nodeagent user-data --role "$1"'
-        end_s = self.clock.monotonic() + LOGIN_S
-        while True:
+        for _ in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=LOGIN_TIMEOUT_S):
             try:
-                user_data = self.shell.run(server.ssh, script, role, timeout_s=PATIENCE_S)
-                _files_of(user_data, server)
+                user_data = self.shell.run(server.ssh, script, role, timeout_s=READY_TIMEOUT_S)
+                _parse_user_data(user_data, server)
                 return user_data
-            except HostError:  # it may be starting
-                if self.clock.monotonic() > end_s:
-                    raise
-                self.clock.wait(PAUSE_S)
+            except HostError as error:  # it may be starting
+                failure = error
+        raise failure
 
 
-def _files_of(user_data: str, server: Target) -> tuple[StagedFile, ...]:
+def _parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
     """Return the files in a server's user-data; raises HostError where it sent something else."""
     try:
         return cloud_config.files_of(user_data)
@@ -460,8 +473,8 @@ def _files_of(user_data: str, server: Target) -> tuple[StagedFile, ...]:
         raise HostError("read the user-data of", server.name, "it has sent none") from error
 
 
-def _check_restoration(source: Source, servers: Sequence[Target], facts: FactsByName) -> None:
-    """Refuse servers that are nodes, unless an earlier call with this backup made them."""
+def _check_servers_are_new(source: Source, servers: Sequence[Target], facts: FactsByName) -> None:
+    """Refuse servers that are already nodes, unless an earlier call with this backup made them."""
     for server in servers:
         if source.sha256 not in facts[server.name].spec:
             raise RefusedError(
@@ -471,13 +484,13 @@ def _check_restoration(source: Source, servers: Sequence[Target], facts: FactsBy
 
 
 def _with_addresses(
-    targets: Sequence[Target], facts: FactsByName, spec_address: str, owners: OwnersFile
+    targets: Sequence[Target], facts: FactsByName, spec_address: str, cluster_yaml: ClusterYaml
 ) -> list[Target]:
     """Return new machines with their cluster addresses; raises RefusedError."""
     located = [machine_addresses.with_address(t, facts[t.name], spec_address) for t in targets]
-    if spec_address and spec_address == owners.address:
+    if spec_address and spec_address == cluster_yaml.address:
         for target in located:
-            check_owners_address(target, facts[target.name], spec_address, owners.path)
+            check_owners_address(target, facts[target.name], spec_address, cluster_yaml.path)
     preflight.check_addresses_differ(located)
     return located
 
@@ -503,18 +516,18 @@ def _baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, 
     return images
 
 
-def _as_it_was(source: Source, defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the cluster's file in a backup, with where the new machines are from the defaults."""
+def _settings_from_backup(source: Source, defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the cluster file in a backup, with `servers`, `address` and `join` from `defaults`."""
     saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
     for key in ("role", "restore"):
         saved.pop(key, None)
-    # A node's spec that names no image means another one than a cluster file does.
-    saved["consul"] = {"image": spec.FIRST_IMAGE, **saved.get("consul", {})}
+    # The default image of a node's spec differs from that of a cluster file.
+    saved["consul"] = {"image": spec.FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
     return saved | {key: defaults[key] for key in ("servers", "address", "join")}
 
 
-def bundle(files: Iterable[StagedFile]) -> Secret:
-    """Return a tar archive of these files, a character for each byte."""
+def tar_archive(files: Iterable[StagedFile]) -> Secret:
+    """Return a tar archive of these files, decoded as Latin-1 so that it fits in a Secret."""
     with io.BytesIO() as buffer:
         with tarfile.TarFile(fileobj=buffer, mode="w") as archive:
             for file in files:

@@ -1,7 +1,8 @@
-"""Compiles a release's modules: the agent cannot write to /opt, and would do it at every start.
+"""Compiles a release's modules, which the agent would otherwise do at every start.
 
-That takes longer than all else of `install`. So a new machine compiles only what every agent
-loads before it starts one, and the rest with what the agent leaves of the processors.
+The agent cannot write bytecode to /opt. Compiling takes longer than all the rest of `install`, so a
+new machine compiles only the modules that every agent loads before it starts the agent. The rest is
+compiled in the background, at idle priority.
 """
 
 from __future__ import annotations
@@ -13,22 +14,26 @@ from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 
-#: Of the folders in `nodeagent`. Most libraries are loaded by `install`, which compiles them.
-AGENTS_FOLDERS = ("agent", "converge", "features", "steps")
+#: The packages in `nodeagent` that every agent loads. Most libraries are compiled when `install`
+#: imports them.
+AGENT_PACKAGES = ("agent", "converge", "features", "steps")
 
 
 def compile_agent(host: Host, packages: Path) -> None:
     """Compile what every agent loads; `packages` is the directory that has `nodeagent`."""
-    for folder in AGENTS_FOLDERS:
+    for folder in AGENT_PACKAGES:
         host.files.compile(packages / "nodeagent" / folder)
 
 
-def compile_beside(host: Host, python: str, packages: Path) -> None:
-    """Have all that is left compiled, and do not wait for it; the verb `picture` makes up."""
+def compile_in_background(host: Host, python: str, packages: Path) -> None:
+    """Compile the remaining modules in a transient unit, without waiting for it.
+
+    If that is interrupted, the verb `record-baseline` compiles what is missing.
+    """
     command = (python, "-IS", "-m", "compileall", "-qq", str(packages))
-    # The weight counts where systemd gives each unit its share of the processors, else Nice does.
+    # CPUWeight applies where systemd uses the CPU controller, and Nice applies elsewhere.
     idle = ("CPUWeight=1", "Nice=19")
-    lenient = "SuccessExitStatus=1"  # compileall's, when it has had to leave a module out
+    lenient = "SuccessExitStatus=1"  # compileall exits with 1 if it has skipped a module
     purpose = "compile its modules"
     try:
         StartTransientUnit(

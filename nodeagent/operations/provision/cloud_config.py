@@ -1,4 +1,4 @@
-"""User-data: one `#cloud-config` document that turns a new machine into a node, by itself.
+"""Generates user-data: one `#cloud-config` document that turns a new machine into a node.
 
 cloud-init writes its files to STAGE and runs SCRIPT at every boot until it has succeeded. That runs
 data/cloud-init/bootstrap.py, which gets the program as bootstrap.json says, and installs it with
@@ -29,29 +29,30 @@ from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
 LIMIT_BYTES = 64 * 1024
 STAGE = PurePosixPath("/opt/nodeagent/user-data")  # where new machines have the files
 ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
-MAKER = "made by `nodeagent user-data`"  # by which later calls know a file as theirs
+GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
 HEADER = f"""\
 #cloud-config
-# {{role}} of cluster {{cluster}}, {MAKER}.
+# {{role}} of cluster {{cluster}}, {GENERATED_MARKER}.
 # What happens at boot is told in /var/log/cloud-init-output.log, then by `nodeagent status`.
 """
-# Not runcmd, which cloud-init runs in the first boot alone, however that ends. What it has written
-# a moment ago is not on the disk yet: a power cut would leave empty files.
+# This is not in runcmd, which cloud-init runs only in the first boot, whether or not it succeeds.
+# The files that cloud-init has just written are not on the disk yet: without `sync`, a power cut
+# would leave them empty.
 SCRIPT = f"""\
 #!/bin/sh
 sync "$0" {STAGE}/*
 exec python3 {STAGE}/bootstrap.py {STAGE}/bootstrap.json
 """
-# Comes before the script's last line where the servers' ports are closed, and ends with the script.
-KNOCK = """\
+# Inserted before the script's last line if the servers' ports are closed. It exits with the script.
+KNOCK_SCRIPT = """\
 python3 {stage}/port_knock.py $$ {port} {servers} >/dev/null 2>&1 <<END &
 {key}
 END
 """
-# An Engine in the image would start before that script runs, and again for its options. This takes
-# its start out of the first boot, unless it has options or containers or a unit asks for it. The
-# agent starts it, and so does whoever uses its socket.
-HOLD_ENGINE = f"""\
+# An Engine in the image would start before that script runs, and then restart for its options. This
+# cancels its start in the first boot, unless it has options or containers, or a unit depends on it.
+# The agent starts it, and so does any client of its socket.
+DEFER_ENGINE_SCRIPT = f"""\
 test -e {paths.DAEMON_JSON} && exit 0
 test -n "$(ls /var/lib/docker/containers 2>/dev/null)" && exit 0
 systemctl --quiet is-enabled {paths.ENGINE_SOCKET_UNIT} 2>/dev/null || exit 0
@@ -60,14 +61,15 @@ test "$($ask WantedBy,RequiredBy,BoundBy | xargs)" = multi-user.target || exit 0
 $ask Job | xargs --no-run-if-empty systemctl cancel || :
 """
 
-# Files that another part of the same user-data writes stay; without it one list replaces the other.
+# Keeps the files that another part of the same user-data writes; by default, one list would replace
+# the other.
 MERGE_HOW = "list(append)+dict(no_replace,recurse_list)+str()"
 
 
 def secrets_text(
     cluster: Cluster, role: Role, server_secrets: ServerSecrets, pki: Pki, now: float
 ) -> Secret:
-    """Return what is secrets.json on a machine of this role; the cluster key is for servers."""
+    """Return the text of secrets.json for this role; only servers get the cluster key."""
     if role == "server":
         return secrets.dump(server_secrets)
     worker_secrets = secrets.for_workers(server_secrets, cluster, pki, now)
@@ -86,7 +88,7 @@ class StagedFile:
 def staged_files(
     cluster: Cluster, role: Role, secrets_json: Secret | None
 ) -> tuple[StagedFile, ...]:
-    """Return what makes a machine a node of this role; the last one is the script to run.
+    """Return the files that make a machine a node of this role; the last is the script to run.
 
     Raises SpecError when the cluster's file leaves out what the role needs, and UsageError when
     secrets are missing or have no use.
@@ -99,10 +101,10 @@ def staged_files(
         )
     if secrets_json is not None and not cluster.is_secured:
         raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
-    node = spec.dump(_node(cluster, role))
+    node = spec.dump(_spec_for_role(cluster, role))
     node_yaml = yaml.safe_dump(node, sort_keys=False, allow_unicode=True)
     spec.parse(node_yaml, f"node.yaml of a {role}", Spec)
-    staged = [_in_stage("node.yaml", node_yaml)]
+    staged = [_staged_file("node.yaml", node_yaml)]
     config = {  # bootstrap.json
         "spec": str(STAGE / "node.yaml"),
         "script": str(paths.CLOUD_INIT_SCRIPT),
@@ -113,7 +115,7 @@ def staged_files(
     if cluster.ports.public is not None or cluster.ports.is_cluster_closed:
         config["nft"] = "nftables"  # the package, for a machine that has no such program
     if secrets_json is not None:
-        staged.append(_in_stage("secrets.json", secrets_json.reveal()))
+        staged.append(_staged_file("secrets.json", secrets_json.reveal()))
         config["secrets"] = str(STAGE / "secrets.json")
     agent = cluster.agent
     for name, value in dataclasses.asdict(agent).items():
@@ -125,15 +127,15 @@ def staged_files(
         config["servers"] = " ".join(servers)
         if cluster.ports.is_cluster_closed and secrets_json is not None:
             knock_file = resources.files("nodeagent") / "machine/adapters/port_knock.py"
-            staged.append(_in_stage("port_knock.py", knock_file.read_text("utf-8")))
+            staged.append(_staged_file("port_knock.py", knock_file.read_text("utf-8")))
             script = StagedFile(script.path, 0o700, _knocking_script(cluster, role, secrets_json))
     bootstrap_file = resources.files("nodeagent") / "data/cloud-init/bootstrap.py"
     bootstrap_py = bootstrap_file.read_text("utf-8")
     bootstrap_json = json.dumps(config, indent=2) + "\n"
     return (
         *staged,
-        _in_stage("bootstrap.json", bootstrap_json),
-        _in_stage("bootstrap.py", bootstrap_py, mode=0o644),
+        _staged_file("bootstrap.json", bootstrap_json),
+        _staged_file("bootstrap.py", bootstrap_py, mode=0o644),
         script,
     )
 
@@ -144,7 +146,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
 
     pki = LocalPki()
     node_secrets = secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
-    knock = KNOCK.format(
+    knock = KNOCK_SCRIPT.format(
         stage=STAGE,
         port=paths.FILES_PORT,
         servers=" ".join(spec.server_names(cluster.join)),
@@ -153,12 +155,12 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     return SCRIPT.replace("exec python3", f"{knock}exec python3")
 
 
-def _in_stage(name: str, text: str, mode: int = 0o600) -> StagedFile:
+def _staged_file(name: str, text: str, mode: int = 0o600) -> StagedFile:
     return StagedFile(str(STAGE / name), mode, text)
 
 
 def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
-    """Return the user-data of any node of this role; with secrets in it, it is one.
+    """Return the user-data of any node of this role; if it holds secrets, keep it secret.
 
     Raises as `staged_files` does, and UsageError when the result is longer than a provider takes.
     """
@@ -166,8 +168,8 @@ def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
         {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
         for file in staged_files(cluster, role, secrets_json)
     ]
-    hold_engine = ["cloud-init-per", "instance", "nodeagent", "sh", "-c", HOLD_ENGINE]
-    document = {"merge_how": MERGE_HOW, "bootcmd": [hold_engine], "write_files": entries}
+    defer_engine = ["cloud-init-per", "instance", "nodeagent", "sh", "-c", DEFER_ENGINE_SCRIPT]
+    document = {"merge_how": MERGE_HOW, "bootcmd": [defer_engine], "write_files": entries}
     body = yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
     user_data = HEADER.format(role=role, cluster=cluster.cluster) + body
     size = len(user_data.encode())
@@ -179,8 +181,8 @@ def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
     return user_data
 
 
-def _node(cluster: Cluster, role: Role) -> Spec:
-    """The spec of one node. Where the program is from is of no use once it is installed."""
+def _spec_for_role(cluster: Cluster, role: Role) -> Spec:
+    """Return the spec for one role. It omits `agent`, which is not needed after installation."""
     values = {}
     for field in dataclasses.fields(Cluster):
         values[field.name] = getattr(cluster, field.name)
@@ -193,7 +195,7 @@ def _node(cluster: Cluster, role: Role) -> Spec:
 
 @functools.lru_cache(maxsize=2)  # `bootstrap` checks the text of each role, and then reads it
 def files_of(user_data: str) -> tuple[StagedFile, ...]:
-    """Return the files in user-data that `render` has made."""
+    """Return the files in user-data that `render` has generated."""
     document = yaml.safe_load(user_data)
     files = []
     for entry in document["write_files"]:
@@ -206,9 +208,9 @@ class _Dumper(yaml.SafeDumper):
     """Writes texts of several lines as literal blocks, so that people can read the files."""
 
 
-def _text(dumper: _Dumper, text: str) -> yaml.Node:
+def _represent_string(dumper: _Dumper, text: str) -> yaml.Node:
     style = "|" if "\n" in text else None
-    return dumper.represent_scalar(yaml_nodes.TEXT, text, style=style)
+    return dumper.represent_scalar(yaml_nodes.STRING_TAG, text, style=style)
 
 
-_Dumper.add_representer(str, _text)
+_Dumper.add_representer(str, _represent_string)

@@ -1,4 +1,4 @@
-"""The files that the owner of a cluster keeps: its keys, and user-data for machines of both roles.
+"""Writes the files that the owner of a cluster keeps: its keys, and user-data for both roles.
 
 `nodeagent bootstrap` keeps them in a directory of the cluster's name, `nodeagent user-data` in the
 current one. All of them hold keys, so they are written with mode 600.
@@ -20,13 +20,13 @@ from nodeagent.spec import secrets, spec
 from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import Cluster, Role, Spec
 
-SECRETS = "secrets.json"
+SECRETS_FILE_NAME = "secrets.json"
 
 
-def keys(file: Path, files: Files, pki: Pki, clock: Clock) -> ServerSecrets:
-    """Return the cluster's keys from `file`; where nothing is there, new ones are written first.
+def load_or_create_keys(file: Path, files: Files, pki: Pki, clock: Clock) -> ServerSecrets:
+    """Return the cluster's keys from `file`; if it does not exist, generate and write new ones.
 
-    Raises SpecError when the file is open to others, or wrong.
+    Raises SpecError if the file is accessible to other users, or invalid.
     """
     if not files.exists(file):
         new_secrets = secrets.new(pki, clock.now())
@@ -45,37 +45,37 @@ def write_user_data(
     files: Files,
     now: float,
 ) -> list[Path]:
-    """Write `server.yaml` and `worker.yaml`, for the owner's eyes alone; return their paths.
+    """Write `server.yaml` and `worker.yaml`, with mode 600, and return their paths.
 
     `server_secrets` are None for a cluster without security. What an earlier call has written is
     replaced. Raises RefusedError, with nothing written, where another file has such a name.
     """
     texts: dict[Path, str] = {}
-    for role in roles(cluster):
+    for role in possible_roles(cluster):
         secrets_json = None
         if server_secrets is not None:
             secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)
         file = directory / f"{role}.yaml"
         texts[file] = cloud_config.render(cluster, role, secrets_json)
-    write(texts, files)
+    replace_user_data(texts, files)
     return list(texts)
 
 
-def write(texts: Mapping[Path, str], files: Files) -> None:
-    """Write user-data in place of older; raises RefusedError before it replaces anything else."""
+def replace_user_data(texts: Mapping[Path, str], files: Files) -> None:
+    """Write user-data; raises RefusedError, with nothing written, if another file is there."""
     for path in texts:
         old_text = files.read(path)
         if old_text is None:
             continue
         header = old_text[:200]
-        if cloud_config.MAKER not in header:
+        if cloud_config.GENERATED_MARKER not in header:
             raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
     for path, text in texts.items():
         files.write(path, text, 0o600)
 
 
 def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
-    """Yield the specs in the user-data of these directories; any other file is passed over."""
+    """Yield the specs in the user-data of these directories; any other file is skipped."""
     for directory, role in itertools.product(directories, get_args(Role)):
         path = directory / f"{role}.yaml"
         try:
@@ -86,8 +86,8 @@ def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
             continue
 
 
-def roles(cluster: Cluster) -> tuple[Role, ...]:
-    """Return the roles that machines can have by this file: without `join`, the first server's."""
+def possible_roles(cluster: Cluster) -> tuple[Role, ...]:
+    """Return the roles that this cluster file allows: without `join`, only the first server's."""
     if cluster.join:
         return get_args(Role)
     return ("server",)

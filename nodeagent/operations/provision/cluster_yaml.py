@@ -1,4 +1,4 @@
-"""NAME/cluster.yaml, in which the owner gives `bootstrap` and `adopt` keys of a cluster file."""
+"""Reads NAME/cluster.yaml, the owner's partial cluster file for `bootstrap` and `adopt`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import yaml
 from nodeagent.spec import spec, value_types
 from nodeagent.spec.spec import Cluster, Spec
 
-# These say how a cluster begins, and a node that runs has no use for them.
+# These keys only matter when a cluster is created, and running nodes do not need them.
 _NOT_ON_NODES = ("agent", "restore")
 # A node has these although its owner has not written them.
 _FILLED_IN = (
@@ -23,7 +23,7 @@ _FILLED_IN = (
 
 
 @dataclass(frozen=True)
-class OwnersFile:
+class ClusterYaml:
     """The file as it was read."""
 
     path: Path
@@ -31,7 +31,7 @@ class OwnersFile:
 
     @property
     def content(self) -> dict[str, Any] | None:
-        """What it holds; None where that is no keys."""
+        """The parsed mapping; None if the text is not a YAML mapping."""
         try:
             content = yaml.safe_load(self.text) or {}
         except (yaml.YAMLError, RecursionError):
@@ -40,19 +40,19 @@ class OwnersFile:
 
     @property
     def address(self) -> str:
-        """Its `address`; "" where it has none, or one that `parse` will refuse."""
+        """Its `address`; "" if it has none, or one that `parse` will reject."""
         address = (self.content or {}).get("address")
-        return str(address) if value_types.ADDRESS.fault(address) is None else ""
+        return str(address) if value_types.ADDRESS.error_hint(address) is None else ""
 
     def parse(self, defaults: Mapping[str, Any]) -> Cluster:
-        """Read it, with those of the defaults whose keys it lacks; raises SpecError."""
+        """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
         image = defaults.get("consul", {}).get("image", spec.NEW_IMAGE)
-        return spec.parse(self._completed(defaults), str(self.path), Cluster, image)
+        return spec.parse(self._text_with_defaults(defaults), str(self.path), Cluster, image)
 
-    def _completed(self, defaults: Mapping[str, Any]) -> str:
-        """The owner's lines stay where they are, because messages name them by their numbers.
+    def _text_with_defaults(self, defaults: Mapping[str, Any]) -> str:
+        """Return the text with the missing keys appended, so that line numbers stay correct.
 
-        A text that holds no keys is returned as it is: whoever parses it says what is wrong.
+        A text that is not a mapping is returned unchanged, for the parser to report.
         """
         content = self.content
         if content is None:
@@ -65,23 +65,25 @@ class OwnersFile:
         return f"{self.text.rstrip()}\n{yaml.safe_dump(missing, sort_keys=False)}"
 
     def differing_keys(self, node: Spec) -> list[str]:
-        """Return the keys that it gives another value than a node has; raises SpecError."""
+        """Return the keys whose values here differ from the node's; raises SpecError."""
         defaults = spec.dump(node)
         del defaults["role"]
         cluster = self.parse(defaults)
         if set(cluster.join) <= set(node.join):  # servers add their addresses for new machines
             cluster = dataclasses.replace(cluster, join=node.join)
-        keys = [key for key in _keys(self.content or {}) if not key.startswith(_NOT_ON_NODES)]
-        return [key for key in keys if _value(cluster, key) != _value(node, key)]
+        keys = [
+            key for key in _dotted_keys(self.content or {}) if not key.startswith(_NOT_ON_NODES)
+        ]
+        return [key for key in keys if _value_at(cluster, key) != _value_at(node, key)]
 
     def lacking_keys(self, node: Spec) -> list[str]:
-        """Return the keys that a node has and it has not: they may have been taken out."""
-        known = (*_FILLED_IN, *_keys(self.content or {}))
-        return [key for key in _keys(spec.dump(node)) if key not in known]
+        """Return the keys that the node has and this file lacks: they may have been removed."""
+        known = (*_FILLED_IN, *_dotted_keys(self.content or {}))
+        return [key for key in _dotted_keys(spec.dump(node)) if key not in known]
 
 
-def _keys(content: Mapping[str, Any]) -> list[str]:
-    """Return the keys in a valid spec, those of a section as `ports.public`."""
+def _dotted_keys(content: Mapping[str, Any]) -> list[str]:
+    """Return the keys in a valid spec, those in sections in the form `ports.public`."""
     keys: list[str] = []
     for key, value in content.items():
         if dataclasses.is_dataclass(getattr(Cluster, key, None)):
@@ -91,7 +93,7 @@ def _keys(content: Mapping[str, Any]) -> list[str]:
     return keys
 
 
-def _value(cluster: Cluster, key: str) -> object:
+def _value_at(cluster: Cluster, key: str) -> object:
     value: object = cluster
     for name in key.split("."):
         value = getattr(value, name)

@@ -1,4 +1,4 @@
-"""What strangers can reach and read of a cluster: `bootstrap` closes it, refuses it, or says so."""
+"""Checks what outsiders can reach of a cluster, so that `bootstrap` can close, refuse or warn."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from nodeagent.operations.provision.machine_list import FactsByName, MachineFact
 from nodeagent.spec.address import is_public
 from nodeagent.spec.spec import Cluster, server_names
 
-PROBED_PORT = paths.SWARM_MANAGER_PORT  # nobody listens there before there is a Swarm
-MAX_PROBES = 32  # at the same time
+PROBED_PORT = paths.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
+MAX_PARALLEL_PROBES = 32  # at the same time
 
 
 def with_closed_ports(cluster: Cluster, targets: Sequence[Target]) -> Cluster:
-    """Close the ports of a new cluster on public addresses, unless its owner has chosen."""
+    """Close the ports of a new cluster on public addresses, unless `ports.cluster` is set."""
     has_public_address = any(is_public(target.address) for target in targets)
     if has_public_address and cluster.ports.cluster is None and _can_close(cluster):
         return replace(cluster, ports=replace(cluster.ports, cluster="closed"))
@@ -33,22 +33,31 @@ def _can_close(cluster: Cluster) -> bool:
 
 
 def check_firewall(
-    shell: Shell, cluster: Cluster, targets: Sequence[Target], facts: FactsByName, place: str
+    shell: Shell,
+    cluster: Cluster,
+    targets: Sequence[Target],
+    facts: FactsByName,
+    spec_location: str,
 ) -> Iterator[str]:
-    """Raise RefusedError where open ports would answer from outside the cluster's network.
+    """Raise RefusedError if open ports would be reachable from outside the cluster's network.
 
-    `place` has the cluster's spec. Yields a line if they will answer here, inside that network.
+    Yields a warning if they are reachable from this computer, inside that network. `spec_location`
+    tells the owner where to edit the cluster's spec.
     """
     outside = {target: _outside_addresses(target, facts[target.name]) for target in targets}
-    exposed = _reached(shell, targets, outside.__getitem__)
+    exposed = _reachable_names(shell, targets, outside.__getitem__)
     if exposed:
-        closing = f", or set ports.cluster to closed in {place}" if _can_close(cluster) else ""
+        closing = (
+            f", or set ports.cluster to closed in {spec_location}" if _can_close(cluster) else ""
+        )
         raise RefusedError(
             f"{exposed} can be reached from here on port {PROBED_PORT}: first create a firewall "
             f"that lets only the cluster's machines reach each other{closing} (or add --open, if "
             "they need none)"
         )
-    reached = _reached(shell, [target for target in targets if target.ssh not in outside[target]])
+    reached = _reachable_names(
+        shell, [target for target in targets if target.ssh not in outside[target]]
+    )
     if reached:
         yield (
             f"{reached}: no firewall keeps this computer, or others in that private network, from "
@@ -57,14 +66,14 @@ def check_firewall(
 
 
 def _outside_addresses(target: Target, facts: MachineFacts) -> list[str]:
-    """Return where a machine is reached from outside a private network of the cluster."""
+    """Return a machine's addresses that are outside the cluster's private network."""
     public = [address for address in facts.addresses if is_public(address)]
-    if target.has_third_word or target.login_address in public:
+    if target.has_separate_address or target.login_address in public:
         return [target.ssh, *(address for address in public if address != target.login_address)]
     return public
 
 
-def _reached(
+def _reachable_names(
     shell: Shell,
     targets: Sequence[Target],
     addresses: Callable[[Target], list[str]] = lambda target: [target.ssh],
@@ -74,22 +83,25 @@ def _reached(
     def is_reached(target: Target) -> bool:
         return any(shell.is_open(address, PROBED_PORT) for address in addresses(target))
 
-    with ThreadPoolExecutor(MAX_PROBES) as pool:
+    with ThreadPoolExecutor(MAX_PARALLEL_PROBES) as pool:
         answers = zip(targets, pool.map(is_reached, targets), strict=True)
         return ", ".join(target.name for target, has_answered in answers if has_answered)
 
 
 def report(
-    shell: Shell, cluster: Cluster, targets: Sequence[Target], own_addresses: Sequence[str]
+    shell: Shell, cluster: Cluster, targets: Sequence[Target], new_addresses: Sequence[str]
 ) -> Iterator[str]:
-    """Yield the lines about a cluster whose nodes are ready; new ones have `own_addresses`."""
+    """Yield the lines about open ports and unencrypted traffic, once all nodes are ready.
+
+    `new_addresses` are the cluster addresses of the nodes that were just installed.
+    """
     if cluster.ports.is_cluster_closed:
-        reached = _reached(shell, targets)
+        reached = _reachable_names(shell, targets)
         if reached:
             yield f"ports: {reached} can still be reached from here on port {PROBED_PORT}"
         else:
             yield f"ports: {ports.CLOSED}"
-    addresses = [*cluster.join, *own_addresses]
+    addresses = [*cluster.join, *new_addresses]
     if any(map(is_public, filter(IPV4.fullmatch, addresses))):
         consul = "" if cluster.is_secured else "Consul's traffic, "
         yield (

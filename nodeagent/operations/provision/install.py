@@ -1,12 +1,11 @@
-"""Install the program with its units and the spec, and have systemd start the agent at every boot.
+"""Installs the program with its units and the spec, and enables the agent at boot.
 
-`install` checks what it is given, asks `plan` for the changes that are left to make, and makes
-them. On a node where nothing is left to do there are none, and after a kill the next run makes up
-for the rest.
+`install` validates its input, gets the remaining changes from `plan`, and applies them. There are
+none on a node that is up to date, and after a kill the next run applies the rest.
 
-The program is installed as it is run (`running_program`): a release's file is unpacked below
-/opt/nodeagent, one in a virtual environment or a checkout stays where it is. Either way
-/opt/nodeagent/nodeagent is a small script that starts it.
+The program is installed in the form in which it is running (`running_program`): a release's file is
+unpacked below /opt/nodeagent, and a virtual environment or a checkout stays where it is. Either
+way, /opt/nodeagent/nodeagent is a small script that starts it.
 """
 
 from __future__ import annotations
@@ -33,6 +32,7 @@ from nodeagent.converge.changes import (
     WriteFile,
     WriteSecret,
 )
+from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.errors import HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.provision import bytecode, host_firewall
@@ -44,14 +44,13 @@ from nodeagent.steps.node import identity
 
 log = logging.getLogger(__name__)
 
-# Written before the first change and removed after the last. If it is there, an earlier run was
-# killed, so that systemd may not have read the new units and the old agent may still run. A reboot
-# removes it, and makes up for both.
-PENDING = paths.RUN / "install-pending"
+# The marker of a `PendingReload`. If it exists, an earlier run was killed, so systemd may not have
+# read the new units, and the old agent may still be running. A reboot removes it, and fixes both.
+PENDING_MARKER = paths.RUN / "install-pending"
 LIBRARY = paths.PROGRAM / "lib"  # releases, each unpacked in a directory of its own
 # The units that start at boot, and the links that systemd makes for that. The agent comes last, so
 # that systemd knows both before it starts.
-ENABLED = {
+BOOT_UNIT_LINKS = {
     name: paths.UNITS / "multi-user.target.wants" / name
     for name in (paths.IDENTITY_UNIT, paths.AGENT_UNIT)
 }
@@ -63,7 +62,7 @@ class Program:
 
     python: str  # the interpreter's path
     source: Path  # the directory that has the package `nodeagent`
-    target: Path  # the same for the installed program; equal to `source` if it stays there
+    target: Path  # likewise once it is installed; equal to `source` if it is not copied
     is_self_contained: bool  # `source` has all that the program imports, as in a release
     file: Path | None = None  # the release's file, if it runs from one
 
@@ -82,19 +81,19 @@ class Program:
         )
 
     @property
-    def needs(self) -> list[Path]:
+    def required_directories(self) -> list[Path]:
         """Return the directories without which the installed program would not start.
 
         Those that nobody would remove, such as /usr, are left out.
         """
-        used = [Path(self.python).parent.parent]  # a virtual environment, if it is one's bin/python
+        used = [Path(self.python).parent.parent]  # the virtual environment, if there is one
         if not self.is_self_contained:
             used.append(self.source)
         needed: list[Path] = []
         for directory in used:
-            lasting = (Path("/usr"), paths.PROGRAM, *needed)
-            is_lasting = any(directory.is_relative_to(other) for other in lasting)
-            if directory != Path("/") and not is_lasting:
+            permanent = (Path("/usr"), paths.PROGRAM, *needed)
+            is_permanent = any(directory.is_relative_to(other) for other in permanent)
+            if directory != Path("/") and not is_permanent:
                 needed.append(directory)
         return needed
 
@@ -134,14 +133,14 @@ def install(
     start: bool = True,
     program: Program | None = None,
 ) -> tuple[Change, ...]:
-    """Make the changes that are left to make, and return them.
+    """Apply the remaining changes, and return them.
 
     Without a spec, only the program is brought up to date. Without `start`, or without a service
     manager (in a chroot, for an image), the agent is enabled and not started.
 
     Before anything is changed, it raises SpecError when the spec or the secrets are wrong,
-    UsageError when nothing says whose secrets they are, and RefusedError when a newer nodeagent was
-    here or when a server's keys would be left on a worker.
+    UsageError when there is no spec to say which role the secrets are for, and RefusedError when a
+    newer nodeagent has run on this machine or when a server's keys would be left on a worker.
     """
     identity_record = host.files.read(paths.IDENTITY)
     _refuse_older_program(identity_record)
@@ -151,17 +150,17 @@ def install(
         node = spec.parse(spec_text, str(spec_source), Spec)
         _refuse_keys_on_worker(host, node, identity_record)
     if secrets_source is not None:
-        secrets_owner = node or _installed_spec(host)
-        new_secrets = _secrets_to_install(host, secrets_source, secrets_owner)
+        secrets_spec = node or _installed_spec(host)
+        new_secrets = _secrets_to_install(host, secrets_source, secrets_spec)
 
     program = program or running_program()
     changes: list[Change] = []
     if node is not None and start:
-        changes += host_firewall.openings(node, host)
+        changes += host_firewall.changes_to_open(node, host)
     changes += plan(host, spec_text, new_secrets, start=start, program=program)
     _apply_and_compile(changes, host, program)
-    if program.needs:
-        directories = map(str, program.needs)
+    if program.required_directories:
+        directories = map(str, program.required_directories)
         log.warning(
             "the installed nodeagent runs from %s, which has to stay where it is; a release's "
             "file, run by /usr/bin/python3, needs nothing but %s",
@@ -172,7 +171,7 @@ def install(
 
 
 def _apply_and_compile(changes: Sequence[Change], host: Host, program: Program) -> None:
-    """Make the changes, and see that a release's modules are compiled."""
+    """Apply the changes, and compile a release's modules."""
     is_first_start = StartAgent() in changes and not host.files.exists(paths.LAUNCHER)
     is_rest_deferred = program.is_self_contained and is_first_start
     if is_rest_deferred:
@@ -183,7 +182,7 @@ def _apply_and_compile(changes: Sequence[Change], host: Host, program: Program) 
         log.info("%s", change)
         change.apply(host)
     if is_rest_deferred:
-        bytecode.compile_beside(host, program.python, program.target)
+        bytecode.compile_in_background(host, program.python, program.target)
 
 
 def _refuse_older_program(identity_record: str | None) -> None:
@@ -199,8 +198,8 @@ def _refuse_older_program(identity_record: str | None) -> None:
 def _refuse_keys_on_worker(host: Host, node: Spec, identity_record: str | None) -> None:
     """Raise RefusedError when this machine is to be a worker and has a server's keys.
 
-    If the record says that it was a server until now, the agent takes them from it. Without a
-    record, they may be the last copy of the cluster's key.
+    If the record says that it was a server until now, the agent removes them. Without a record,
+    they may be the last copy of the cluster's key.
     """
     secrets_text = host.files.read(paths.SECRETS) or ""
     if node.role != "worker" or not secrets.has_cluster_key(secrets_text):
@@ -218,7 +217,7 @@ def _installed_spec(host: Host) -> Spec:
     text = host.files.read(paths.SPEC)
     if text is None:
         raise UsageError(
-            f"--secrets needs --spec beside it: there is no {paths.SPEC} yet to say whether this "
+            f"--secrets needs --spec as well: there is no {paths.SPEC} yet to say whether this "
             "machine is a server or a worker"
         )
     return spec.parse(text, str(paths.SPEC), Spec)
@@ -249,7 +248,8 @@ def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
 def _is_newer(installed: Secrets, new: Secrets) -> bool:
     """Whether the keys were rotated after `new` was written.
 
-    Serials of two clusters cannot be compared. Servers' secrets show whose they are.
+    Serials of two clusters cannot be compared. Only servers' secrets show which cluster they belong
+    to.
     """
     if isinstance(installed, ServerSecrets) and isinstance(new, ServerSecrets):
         is_same_cluster = installed.cluster_key == new.cluster_key
@@ -259,58 +259,60 @@ def _is_newer(installed: Secrets, new: Secrets) -> bool:
 
 def plan(
     host: Host,
-    wanted_spec: str | None,
-    wanted_secrets: Secret | None,
+    desired_spec: str | None,
+    desired_secrets: Secret | None,
     *,
     start: bool,
     program: Program,
 ) -> tuple[Change, ...]:
     """Return the changes that are left to make, in their order.
 
-    `wanted_spec` is the text of a valid spec and `wanted_secrets` that of its secrets. With None
+    `desired_spec` is the text of a valid spec and `desired_secrets` that of its secrets. With None
     for either, what is installed stays.
     """
+    reload = PendingReload.observe(host, PENDING_MARKER)
     changes = [*_program_files(host, program), *_data_files(host)]
-    changes += _consul_files(host, wanted_spec)
-    # A spec and secrets are all that is new at a baked image's first boot: systemd reads neither.
-    has_unread_units = bool(changes) or host.files.exists(PENDING)
-    has_spec = wanted_spec is not None or host.files.exists(paths.SPEC)
+    changes += _consul_files(host, desired_spec)
+    # At a baked image's first boot only the spec and the secrets are new, and systemd reads
+    # neither.
+    has_unread_units = bool(changes) or reload.is_pending
+    has_spec = desired_spec is not None or host.files.exists(paths.SPEC)
     spec_directory = paths.SPEC.parent
-    if wanted_spec is not None and not host.files.exists(spec_directory):
+    if desired_spec is not None and not host.files.exists(spec_directory):
         changes.append(MakePrivateDirectory(spec_directory))
-    changes += _replace(host, paths.SECRETS, wanted_secrets)
+    changes += _replace_keeping_original(host, paths.SECRETS, desired_secrets)
     # The spec last: an agent that finds one begins to work, and needs the secrets then.
-    if wanted_spec is not None:
-        changes += _replace(host, paths.SPEC, Secret(wanted_spec))
+    if desired_spec is not None:
+        changes += _replace_keeping_original(host, paths.SPEC, Secret(desired_spec))
 
-    is_new = bool(changes) or host.files.exists(PENDING)
-    for name, link in ENABLED.items():
+    is_new = bool(changes) or reload.is_pending
+    for name, link in BOOT_UNIT_LINKS.items():
         if not host.files.exists(link):
             changes.append(EnableUnit(name))
     if not host.systemd.is_running():
         return tuple(changes)
 
-    if is_new:
-        changes.insert(0, WriteFile(PENDING, "", 0o600))
+    reloads: list[Change] = []
     if has_unread_units:
-        changes.append(DaemonReload())
+        reloads.append(DaemonReload())
     is_to_run = start and has_spec
     if is_to_run and (is_new or not _is_agent_active(host)):
-        changes.append(StartAgent())
-    if is_new:
-        changes.append(RemoveFile(PENDING))
-    return tuple(changes)
+        reloads.append(StartAgent())
+    if not is_new:
+        return (*changes, *reloads)
+    return (*reload.after(*changes), *reload.finish(*reloads))
 
 
-def _consul_files(host: Host, wanted_spec: str | None) -> Iterator[Change]:
-    """Note a new node's ports, and have systemd read what Consul needs together with its new unit.
+def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
+    """Record a new node's port offset, and write Consul's drop-ins together with its new unit.
 
-    What that denies to a running Consul, systemd gives back only when it is restarted.
+    systemd has to read them in the same reload: what the new unit denies to a running Consul, only
+    a restart gives back.
     """
-    text = wanted_spec or host.files.read(paths.SPEC)
+    text = desired_spec or host.files.read(paths.SPEC)
     try:
         node = spec.parse(text or "", str(paths.SPEC), Spec)
-    except SpecError:  # the agent says so
+    except SpecError:  # the agent reports it
         return
     offset = f"{node.consul.port_offset}\n" if node.consul.port_offset else None
     is_new = not host.files.exists(paths.SWARM_MODE)
@@ -323,17 +325,17 @@ def _consul_files(host: Host, wanted_spec: str | None) -> Iterator[Change]:
     yield from filter(None, drop_ins)
 
 
-def repairs(host: Host, program: Program | None = None) -> tuple[Change, ...]:
-    """Return the changes that bring back what `install` has written and somebody has changed.
+def repair_changes(host: Host, program: Program | None = None) -> tuple[Change, ...]:
+    """Return the changes that restore installed files which somebody has since changed.
 
-    Empty for a program that runs from elsewhere: it cannot say what the installed one needs.
+    There are none if the running program is not the installed one, whose files it cannot know.
     """
     program = program or running_program()
     is_installed = program.source == program.target and program.target.is_relative_to(LIBRARY)
     if not is_installed:
         return ()
     changes = [*_program_files(host, program), *_data_files(host)]
-    for name, link in ENABLED.items():
+    for name, link in BOOT_UNIT_LINKS.items():
         if not host.files.exists(link):
             changes.append(EnableUnit(name))
     return tuple(changes)
@@ -345,10 +347,10 @@ def _is_agent_active(host: Host) -> bool:
 
 
 def _program_files(host: Host, program: Program) -> Iterator[Change]:
-    """Put the program where it runs from, and its command where shells find it.
+    """Yield the changes that install the program, its launcher, and the link in the PATH.
 
-    The release that is installed until now stays beside the new one, as its processes may still
-    run. Older ones are removed.
+    The previous release is kept along with the new one, because its processes may still be running.
+    Older releases are removed.
     """
     if not host.files.exists(program.target):
         yield CopyProgram(program.source, program.target)
@@ -365,7 +367,8 @@ def _program_files(host: Host, program: Program) -> Iterator[Change]:
             if f"{release}/" not in text_with_kept_releases:
                 yield RemoveTree(release)
         yield WriteFile(paths.LAUNCHER, program.launcher, 0o755)
-    # A right link shows the launcher's text: the old one, or the new one if that was written since.
+    # Reading a correct link gives the launcher's text: the old one, or the new one if it has been
+    # written since.
     launchers = (old_launcher or program.launcher, program.launcher)
     if host.files.read(paths.COMMAND) not in launchers:
         yield Link(paths.COMMAND, paths.LAUNCHER)
@@ -404,8 +407,8 @@ def _keep_release(file: Path, host: Host) -> list[Change]:
     return changes
 
 
-def _replace(host: Host, path: Path, new: Secret | None) -> list[Change]:
-    """Write the new text to the file, and keep the old one among the originals."""
+def _replace_keeping_original(host: Host, path: Path, new: Secret | None) -> list[Change]:
+    """Return the changes that write a file and save its old content in paths.ORIGINALS."""
     old = host.files.read(path)
     if new is None or new.reveal() == old:
         return []
@@ -451,7 +454,7 @@ class KeepRelease:
 
 @dataclass(frozen=True)
 class MakePrivateDirectory:
-    """Make a directory for root alone; one that is there stays as it is."""
+    """Make a directory that only root can access; an existing one stays as it is."""
 
     path: Path
 

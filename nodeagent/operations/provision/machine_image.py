@@ -1,9 +1,10 @@
-"""Turn a machine into an image from which nodes are cloned.
+"""Turns a machine into an image from which nodes are cloned.
 
 `bake` prepares what every node of a cluster needs, so that a clone's first boot downloads nothing
-and restarts nothing. `seal` then removes what makes a machine this one, such as its keys and ids,
-and `verify-image` names what is left of that. The two share one table, `_not_to_be_cloned`: a file
-that the program begins to write on nodes has to be added there, unless clones may have it.
+and restarts nothing. `seal` then removes everything that is specific to this machine, such as its
+keys and ids, and `verify-image` lists whatever of that remains. The two share one table,
+`_not_to_be_cloned`. Every new file that the program writes on nodes has to be added there, unless
+clones may have it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from nodeagent.converge.changes import DaemonReload, RemoveTree, StopUnit, Write
 from nodeagent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.converge.plan import AnyStep, Plan, Step, done
 from nodeagent.errors import HostError, RefusedError
+from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.operations import reset
 from nodeagent.operations.provision import baked_settings
@@ -36,12 +38,12 @@ from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
 
-BAKE_S = 300.0  # how long `bake` tries again what failed, and waits for the Engines
-PAUSE_S = 0.5  # between two tries
+BAKE_TIMEOUT_S = 300.0  # how long `bake` retries failures and waits for the Engines
+RETRY_S = 0.5
 
-# The units that would write again what `seal` removes. The agent is the first to be stopped, as it
+# The units that would recreate what `seal` removes. The agent is the first to be stopped, as it
 # would start the others.
-_WRITERS = (
+_UNITS_TO_STOP = (
     paths.AGENT_UNIT,
     paths.ENGINE_SOCKET_UNIT,
     paths.ENGINE_UNIT,
@@ -60,43 +62,42 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     classic Swarm it is the Swarm's image, too; its Engine options name the node, so they are left
     to the clones.
 
-    Raises RefusedError when an operator must act, and HostError when it was not done in `BAKE_S`.
+    Raises RefusedError when an operator must act, and HostError after `BAKE_TIMEOUT_S`.
     """
     shared = {field.name: getattr(cluster, field.name) for field in fields(Cluster)}
     written = Spec(**shared, role="worker")  # a spec needs a role, and a cluster file has none
-    asked = NodeSpec(consul_runtime.choose(written, host))  # an image has no address of its own
-    swarm_mode = mode.decide(asked, host)
-    steps: tuple[AnyStep, ...] = _BAKED
+    resolved = NodeSpec(consul_runtime.choose(written, host))  # an image has no address of its own
+    swarm_mode = mode.decide(resolved, host)
+    steps: tuple[AnyStep, ...] = _BAKE_STEPS
     if swarm_mode.is_classic:
-        steps = (*_BAKED, _SWARM)
+        steps = (*_BAKE_STEPS, _CLASSIC_SWARM_STEP)
     node = replace(
-        asked,
-        address=_some_address(host),
+        resolved,
+        address=_any_address(host),
         swarm=replace(cluster.swarm, mode="native"),  # whose options name no node
         kernel=replace(cluster.kernel, reboot="never"),  # the clones' first boot is the reboot
     )
 
-    deadline = host.clock.monotonic() + BAKE_S
-    cycle = run_cycle(node, host, steps, lambda _: None, apply)
-    while not cycle.is_ready:
+    for _ in polling.attempts(host.clock, interval_s=RETRY_S, timeout_s=BAKE_TIMEOUT_S):
+        cycle = run_cycle(node, host, steps, lambda _result: None, apply)
+        if cycle.is_ready:
+            break
         if cycle.is_blocked:
             raise RefusedError(cycle.message)
-        if host.clock.monotonic() > deadline:
-            raise HostError("bake", "this machine", cycle.message)
-        host.clock.wait(PAUSE_S)
-        cycle = run_cycle(node, host, steps, lambda _: None, apply)
+    else:
+        raise HostError("bake", "this machine", cycle.message)
     if node.consul.runtime != "unit":  # else clones give the archive to further machines
-        apply(RemoveTree(paths.IMAGES), host)  # of what is loaded or unpacked now
+        apply(RemoveTree(paths.IMAGES), host)  # the archives have been loaded or unpacked
     drop_in = consul_runtime.missing_drop_in(node, host)
     if drop_in is not None:
         apply(drop_in, host)
         apply(DaemonReload(), host)
-    record = baked_settings.record(cluster)
+    record = baked_settings.dump(cluster)
     if host.files.read(paths.BAKED) != record:
         apply(WriteFile(paths.BAKED, record, 0o600), host)
 
 
-def _some_address(host: Host) -> str:
+def _any_address(host: Host) -> str:
     """Return an address of this machine: the steps ask for one, and any will do."""
     for interface in host.network.interfaces():
         address = interface.address.partition("/")[0]
@@ -105,32 +106,34 @@ def _some_address(host: Host) -> str:
     raise RefusedError("this machine has no IPv4 address but the loopback's: connect it first")
 
 
-def _has_consul(spec: NodeSpec, state: ConsulState) -> Plan:
-    # In the System Engine is only what stays there.
+def _diff_consul_program(spec: NodeSpec, state: ConsulState) -> Plan:
+    # Load the image into the System Engine only if Consul is going to run there.
     unfinished = consul.program(spec, replace(state, stays=True))
     return unfinished or done("Consul can be started")
 
 
-def _has_classic_swarm(spec: NodeSpec, state: membership.MembershipState) -> Plan:
+def _diff_classic_swarm_image(spec: NodeSpec, state: membership.MembershipState) -> Plan:
     unfinished = membership.containers_run(spec, state, ())
     return unfinished or done("a classic Swarm can be started")
 
 
-# Steps of a node's boot, as far as they can go without a cluster.
-_BAKED = (
+# A node's steps, as far as they can run without a cluster.
+_BAKE_STEPS = (
     replace(kernel.STEP, requires=()),
-    Step("consul", requires=(), observe=consul.observe, diff=_has_consul),
+    Step("consul", requires=(), observe=consul.observe, diff=_diff_consul_program),
     replace(engine.STEP, requires=()),
 )
-_SWARM = Step("swarm", requires=(), observe=membership.look_for_image, diff=_has_classic_swarm)
+_CLASSIC_SWARM_STEP = Step(
+    "swarm", requires=(), observe=membership.look_for_image, diff=_diff_classic_swarm_image
+)
 
 
 def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tuple[Path, ...]]:
-    """Return the files that must not be in an image, by what would happen otherwise.
+    """Return the files that must not be in an image, keyed by the reason.
 
-    The last part of a path may be a pattern. `data_root` is the user's Engine's.
+    The last part of a path may be a pattern. `data_root` is that of the user's Engine.
 
-    Sources for what is not the program's own: https://systemd.io/BUILDING_IMAGES/, `cloud-init
+    Sources for the files of other programs: https://systemd.io/BUILDING_IMAGES/, `cloud-init
     clean`, and what DigitalOcean has its vendors remove (marketplace-partners,
     scripts/90-cleanup.sh).
     """
@@ -260,13 +263,13 @@ def leftovers(host: Host) -> Iterator[Leftover]:
     patterns_by_reason = _not_to_be_cloned(data_root, homes)
     for reason, patterns in patterns_by_reason.items():
         for pattern in patterns:
-            for path in _matching(pattern, host):
+            for path in _matching_paths(pattern, host):
                 if not _may_stay(path, host):
                     yield Leftover(path, reason)
 
 
-def _matching(pattern: Path, host: Host) -> Iterator[Path]:
-    """Find what is there of a path whose last part may be a pattern."""
+def _matching_paths(pattern: Path, host: Host) -> Iterator[Path]:
+    """Yield the existing paths that match; only the last part may be a pattern."""
     for name in host.files.names(pattern.parent):
         if fnmatch(name, pattern.name):
             yield pattern.with_name(name)
@@ -286,8 +289,8 @@ def _may_stay(path: Path, host: Host) -> bool:
 
 
 @dataclass(frozen=True)
-class Try:
-    """Run a program for a better image; if it fails, there is a warning and the image is fit."""
+class RunBestEffort:
+    """Run an optional clean-up command; a failure is only logged, as the image is still usable."""
 
     command: str
 
@@ -304,12 +307,12 @@ class Try:
 def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> None:
     """Remove what must not be in an image, and keep what `bake` has prepared.
 
-    After a kill, a second run goes on. Unless `force`, it raises RefusedError when a member of a
+    After a kill, a second run continues. Unless `force`, it raises RefusedError when a member of a
     cluster or the last copy of a key would be lost.
     """
     if not force:
         _refuse_losses(host)
-    for name in _WRITERS:
+    for name in _UNITS_TO_STOP:
         unit = host.systemd.unit(name)
         if unit.active not in ("inactive", "failed", ""):
             stop = StopUnit(name, "this machine becomes an image")
@@ -318,11 +321,12 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
             # While the Engines still run: the processes of our containers outlive them.
             for change in reset.from_engines(host):
                 apply(change, host)
-    apply(Try("journalctl --relinquish-var"), host)  # journald would write its files again
+    # Otherwise journald would recreate its files.
+    apply(RunBestEffort("journalctl --relinquish-var"), host)
     for leftover in leftovers(host):
         apply(leftover, host)
-    apply(Try("sync"), host)  # or fstrim would not know yet what has become free
-    apply(Try("systemctl start fstrim.service"), host)  # does nothing in a container
+    apply(RunBestEffort("sync"), host)  # or fstrim would miss the blocks that were just freed
+    apply(RunBestEffort("systemctl start fstrim.service"), host)  # does nothing in a container
 
 
 def _refuse_losses(host: Host) -> None:

@@ -1,4 +1,4 @@
-"""The machines that `nodeagent bootstrap` makes nodes of: their list, and what each of them is."""
+"""Parses the list of machines for `nodeagent bootstrap`, and the facts that each one reports."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from nodeagent.spec.address import interface_of
 from nodeagent.spec.spec import Role
 from nodeagent.steps.node.identity import NODE_NAME
 
-LINE = "NAME ADDRESS [ADDRESS]"
-# How a line begins that a spreadsheet has written; the rest has the same separator.
-OF_A_SHEET = re.compile(r"\s*\"?[\w-]+\"?\s*([,;])")
-TITLES = ("name", "host", "hostname", "machine", "node", "droplet")  # of a table's first column
+LINE_FORMAT = "NAME ADDRESS [ADDRESS]"
+# Matches the start of a line exported from a spreadsheet, and captures its separator.
+SPREADSHEET_LINE = re.compile(r"\s*\"?[\w-]+\"?\s*([,;])")
+# Headings of a table's first column.
+HEADER_NAMES = ("name", "host", "hostname", "machine", "node", "droplet")
 # [USER@]ADDRESS, or a name for it. ssh would take what begins with a dash for an option.
 LOGIN = re.compile(r"(\w[\w.-]*@)?[\w:][\w.:-]*", re.ASCII)
-# A name that says "server" and nothing else. In `webserver1` or `db-server` it means another thing.
+# A name that says "server" and nothing else. In `webserver1` or `db-server` the word means
+# something else.
 SERVER_NAME = re.compile(r"server-?[0-9]*", re.IGNORECASE)
 # Runs on a machine by `python3 -`. It needs nothing but Python, changes nothing, and prints the
 # fields of MachineFacts as JSON.
-LOOK = r"""
+INSPECT_SCRIPT = r"""
 import json, os, pathlib, platform, re, shutil, subprocess, sys, urllib.request
 cards = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"]))
 interfaces = [
@@ -34,8 +36,8 @@ interfaces = [
     for card in cards for entry in card.get("addr_info", ())
 ]
 try:
-    place = "http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
-    private = urllib.request.urlopen(place, timeout=2).read(64).decode()
+    url = "http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
+    private = urllib.request.urlopen(url, timeout=2).read(64).decode()
 except (OSError, ValueError):
     private = ""
 def read(path):
@@ -70,8 +72,8 @@ class Target:
         return self.ssh.rpartition("@")[2]
 
     @property
-    def has_third_word(self) -> bool:
-        """Whether its address in the cluster's network is another one than that of its login."""
+    def has_separate_address(self) -> bool:
+        """Whether the list gives it a cluster address that differs from its login address."""
         return self.address != self.login_address
 
 
@@ -80,35 +82,35 @@ class MachineFacts:
     """What has to be known of a machine before anything is changed there."""
 
     interfaces: tuple[Interface, ...]
-    private_address: str  # by the provider's metadata service; "": it names none of this machine's
+    private_address: str  # from the provider's metadata; "" unless the machine has that address
     processor: str  # as `uname -m` has it
     python: tuple[int, int]
     linux: tuple[int, int]
-    can_have_nft: bool  # it has the program, or apt
-    hostname: str  # as nodes are named, whatever the list calls it; it may be no name for one
+    can_have_nft: bool  # it has nft, or apt to install it
+    hostname: str  # in the form that names a node, regardless of the list; may be invalid
     baked: str  # the text of paths.BAKED; "": it is not from a baked image
     spec: str = field(repr=False)  # the text of paths.SPEC; "": it is no node
-    lacks_packages: bool = False  # nodeagent is installed, and apt had not ended well
+    lacks_packages: bool = False  # nodeagent is installed, but apt did not finish successfully
 
     @property
     def addresses(self) -> list[str]:
-        """Its IPv4 addresses, but for those of the loopback network."""
+        """Its IPv4 addresses, except those in the loopback network."""
         addresses = [interface.address.partition("/")[0] for interface in self.interfaces]
         return [address for address in addresses if not address.startswith("127.")]
 
     @property
     def cluster(self) -> str:
-        """Whose node it is already; "" for none."""
-        return self._word_in_spec("cluster")
+        """The cluster that it is already a node of; "" if none."""
+        return self._top_level_value("cluster")
 
     @property
     def role(self) -> Role | None:
-        """What it is already; None where it is no node."""
-        word = self._word_in_spec("role")
+        """Its present role; None if it is not a node."""
+        word = self._top_level_value("role")
         return next((role for role in get_args(Role) if role == word), None)
 
-    def _word_in_spec(self, key: str) -> str:
-        """Read without a parser: the spec may be broken, or of a newer release."""
+    def _top_level_value(self, key: str) -> str:
+        """Return a value without parsing the spec, which may be broken or of a newer release."""
         found = re.search(rf"^{key}: *['\"]?([A-Za-z0-9_-]{{1,64}})", self.spec, re.MULTILINE)
         return found[1] if found else ""
 
@@ -119,7 +121,8 @@ FactsByName = Mapping[str, MachineFacts]  # by the names of the targets
 def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
     """Read the machines of a cluster, as `parse_lines` does, and count its servers.
 
-    Where a name is unclear, that has to wait: the machine may be a node, and know its role.
+    If a name leaves a role unclear, the count is deferred: the machine may already be a node with a
+    role.
     """
     targets = parse_lines(text, servers)
     if not any(target.is_role_unclear for target in targets):
@@ -147,19 +150,19 @@ def parse_lines(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
     """Read a list of machines; raises UsageError, with what is wrong in it.
 
     Each line has a name, the address to log in and, if that is another one, the address in the
-    cluster's network; a title above them is left out. Servers are those named, or else those called
+    cluster's network; a header line is skipped. Servers are those named, or else those called
     `server` with a number. Like host names, these names are the same in upper and lower case.
     """
     servers = [name.lower() for name in servers]
     targets: dict[str, Target] = {}
     for number, line in enumerate(text.splitlines(), 1):
-        words = _words(line.partition("#")[0])
-        if not words or (not targets and _is_title(words)):
+        fields = _split_fields(line.partition("#")[0])
+        if not fields or (not targets and _is_header(fields)):
             continue
-        fault = _fault(words)
-        if fault:
-            raise UsageError(f"line {number} of the list: {fault}")
-        target = _target(words, servers)
+        problem = _line_problem(fields)
+        if problem:
+            raise UsageError(f"line {number} of the list: {problem}")
+        target = _parse_target(fields, servers)
         if target.name.lower() in targets:
             raise UsageError(f"two machines are called {target.name}: delete one, or rename it")
         targets[target.name.lower()] = target
@@ -167,41 +170,41 @@ def parse_lines(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
     if unknown:
         raise UsageError(f"the list has no {', '.join(unknown)}: correct --servers, or the list")
     if not targets:
-        raise UsageError(f"the list of machines is empty; each line has {LINE}")
+        raise UsageError(f"the list of machines is empty; each line has {LINE_FORMAT}")
     return tuple(targets.values())
 
 
-def _words(line: str) -> list[str]:
-    sheet = OF_A_SHEET.match(line)
-    words = line.split(sheet[1]) if sheet else line.split()
-    stripped = [word.strip(' \t"') for word in words]
+def _split_fields(line: str) -> list[str]:
+    sheet = SPREADSHEET_LINE.match(line)
+    fields = line.split(sheet[1]) if sheet else line.split()
+    stripped = [word.strip(' \t"') for word in fields]
     return [word for word in stripped if word]
 
 
-def _is_title(words: Sequence[str]) -> bool:
-    """Whether a line says what stands in the columns below it, and has no address."""
-    return words[0].lower() in TITLES and not any(re.search("[.:]", word) for word in words)
+def _is_header(fields: Sequence[str]) -> bool:
+    """Whether a line has column headings, and no address."""
+    return fields[0].lower() in HEADER_NAMES and not any(re.search("[.:]", word) for word in fields)
 
 
-def _fault(words: Sequence[str]) -> str:
+def _line_problem(fields: Sequence[str]) -> str:
     """Return what is wrong with a line; "" for nothing."""
-    name, *addresses = words
+    name, *addresses = fields
     if not re.fullmatch(NODE_NAME, name.lower()):
-        return f"{name!r} is not a host name; each line has {LINE}"
+        return f"{name!r} is not a host name; each line has {LINE_FORMAT}"
     if not 1 <= len(addresses) <= 2:
         return (
-            f"{name} has {len(addresses)} addresses; each line has {LINE}. A machine created a "
-            "moment ago may have none yet: ask for the list again"
+            f"{name} has {len(addresses)} addresses; each line has {LINE_FORMAT}. A machine "
+            "created a moment ago may have none yet: ask for the list again"
         )
     for address in addresses:
         if not re.fullmatch(LOGIN, address):
-            return f"{address!r} is not an address of {name}; each line has {LINE}"
+            return f"{address!r} is not an address of {name}; each line has {LINE_FORMAT}"
     return ""
 
 
-def _target(words: Sequence[str], servers: Sequence[str]) -> Target:
-    """Read one line. A lone address is the one to log in and that in the cluster's network."""
-    name, *addresses = words
+def _parse_target(fields: Sequence[str], servers: Sequence[str]) -> Target:
+    """Parse one line. A single address is both the login address and the cluster address."""
+    name, *addresses = fields
     is_server = name.lower() in servers if servers else bool(SERVER_NAME.fullmatch(name))
     return Target(
         name,
@@ -212,45 +215,48 @@ def _target(words: Sequence[str], servers: Sequence[str]) -> Target:
     )
 
 
-def read_answer(name: str, output: str) -> MachineFacts:
-    """Return what `LOOK` has printed on a machine; raises HostError where it is something else."""
+def parse_facts(name: str, output: str) -> MachineFacts:
+    """Parse the output of `INSPECT_SCRIPT`; raises HostError if it is anything else."""
     try:
         answer = json_text.parse(output)
         interfaces = tuple(
-            Interface(one_line(_text(card)[:15]), str(IPv4Interface(_text(address))))
-            for card, address in answer["interfaces"]
+            Interface(
+                one_line(_expect_string(interface_name)[:15]),
+                str(IPv4Interface(_expect_string(address))),
+            )
+            for interface_name, address in answer["interfaces"]
         )
-        private_address = _text(answer["private_address"])
+        private_address = _expect_string(answer["private_address"])
         return MachineFacts(
             interfaces=interfaces,
             private_address=private_address if interface_of(private_address, interfaces) else "",
-            processor=_word(answer["processor"]),
-            python=_version(answer["python"]),
-            linux=_version(answer["linux"]),
+            processor=_expect_name(answer["processor"]),
+            python=_major_and_minor(answer["python"]),
+            linux=_major_and_minor(answer["linux"]),
             can_have_nft=answer["can_have_nft"] is True,
-            hostname=short_name(one_line(_text(answer["hostname"])[:64])),
-            baked=_text(answer["baked"]),
-            spec=_text(answer["spec"]),
+            hostname=short_name(one_line(_expect_string(answer["hostname"])[:64])),
+            baked=_expect_string(answer["baked"]),
+            spec=_expect_string(answer["spec"]),
             lacks_packages=answer.get("lacks_packages") is True,
         )
     except (ValueError, TypeError, KeyError) as error:
-        raise HostError("look at", name, f"unclear answer: {output[:200]}") from error
+        raise HostError("inspect", name, f"unclear answer: {output[:200]}") from error
 
 
-def _version(numbers: Sequence[str | int]) -> tuple[int, int]:
+def _major_and_minor(numbers: Sequence[str | int]) -> tuple[int, int]:
     major, minor = numbers
     return int(major), int(minor)
 
 
-def _text(value: object) -> str:
-    """Return a text as it is; raises TypeError for anything else."""
+def _expect_string(value: object) -> str:
+    """Return a string unchanged; raises TypeError for anything else."""
     if not isinstance(value, str):
         raise TypeError("not a text")
     return value
 
 
-def _word(text: str) -> str:
-    """Return a name as it is; raises ValueError for anything longer or stranger."""
+def _expect_name(text: str) -> str:
+    """Return a short, simple name unchanged; raises ValueError for anything else."""
     if not re.fullmatch(r"[\w./-]{0,64}", text, re.ASCII):
         raise ValueError("not a word")
     return text

@@ -1,8 +1,8 @@
-"""What further machines of a running cluster are made with.
+"""Derives the cluster file for further machines from a running cluster.
 
 `nodeagent user-data --role ROLE` on a server needs no cluster file: the server's own spec has all
 that the nodes share, and what has changed since is read from the running cluster. New machines get
-the program and Consul's image from the servers, so their user-data needs no other place.
+the program and Consul's image from the servers, so their user-data needs no other download source.
 """
 
 from __future__ import annotations
@@ -15,13 +15,18 @@ from nodeagent.converge.consul_changes import PullArchive, keep_archive, recorde
 from nodeagent.errors import UsageError
 from nodeagent.machine.protocols import Host, Web
 from nodeagent.spec import spec
-from nodeagent.spec.address import across_subnets, address_of, find_address, subnet_of
+from nodeagent.spec.address import (
+    address_for_any_subnet,
+    address_of,
+    find_address,
+    subnet_containing,
+)
 from nodeagent.spec.spec import Agent, Cluster, Consul, Restore, Spec
 from nodeagent.steps.consul import wait_for_restore
 from nodeagent.steps.consul.consul_config import is_name
 
 
-def cluster_here(host: Host) -> Cluster:
+def running_cluster(host: Host) -> Cluster:
     """Return the cluster file for user-data of further machines.
 
     Raises UsageError where this node cannot give them what they need, and HostError.
@@ -41,9 +46,9 @@ def cluster_here(host: Host) -> Cluster:
     values = {}
     for field in dataclasses.fields(Cluster):
         values[field.name] = getattr(node, field.name)
-    values["address"] = _address_of_all(node, host)
-    values["join"] = _join(node, host)
-    values["consul"] = _consul(node.consul, host)
+    values["address"] = _address_for_all_nodes(node, host)
+    values["join"] = _current_join(node, host)
+    values["consul"] = _consul_source(node.consul, host)
     values["agent"] = Agent(sha256=digest)
     if not wait_for_restore.is_to_restore(node, host):
         values["restore"] = Restore()
@@ -51,15 +56,15 @@ def cluster_here(host: Host) -> Cluster:
 
 
 def _own_spec(host: Host) -> Spec | None:
-    """This machine's spec; None where it is no node."""
+    """Return this machine's spec; None if it is not a node."""
     text = host.files.read(paths.SPEC)
     if text is None:
         return None
     return spec.parse(text, str(paths.SPEC), Spec)
 
 
-def _address_of_all(node: Spec, host: Host) -> str:
-    """What `address` says here, made wider where it fits this node alone or leaves members out."""
+def _address_for_all_nodes(node: Spec, host: Host) -> str:
+    """Return this node's `address`, widened if it matches only this node or misses any member."""
     try:
         network = ipaddress.IPv4Network(node.address, strict=False)
     except ValueError:
@@ -67,18 +72,18 @@ def _address_of_all(node: Spec, host: Host) -> str:
     own_address = address_of(node, host)
     interfaces = host.network.interfaces()
     if network.prefixlen == 32:
-        network = subnet_of(own_address, interfaces)
+        network = subnet_containing(own_address, interfaces)
     members = [ipaddress.ip_address(member.address) for member in host.consul.members()]
     if network.prefixlen < 32 and all(member in network for member in members):
         return str(network)
-    wider = across_subnets(own_address)
+    wider = address_for_any_subnet(own_address)
     if network.prefixlen < 32 and find_address(wider, interfaces) != own_address:
         return str(network)  # further machines are likely to have two such addresses, too
     return wider
 
 
-def _join(node: Spec, host: Host) -> tuple[str, ...]:
-    """The names that the owner gave the servers, and the addresses that these have now."""
+def _current_join(node: Spec, host: Host) -> tuple[str, ...]:
+    """Return the servers' DNS names from the spec, and the servers' present addresses."""
     names = [entry for entry in node.join if is_name(entry)]
     addresses = []
     for member in host.consul.members():
@@ -90,8 +95,8 @@ def _join(node: Spec, host: Host) -> tuple[str, ...]:
     return tuple(dict.fromkeys(entries))  # each once
 
 
-def _consul(consul: Consul, host: Host) -> Consul:
-    """Where new machines get Consul: as this node did, or its image from this node."""
+def _consul_source(consul: Consul, host: Host) -> Consul:
+    """Return new machines' source of Consul: this node's archive, or the image from this node."""
     if consul.archive or consul.runtime == "binary":
         return consul
     digest = _image_archive(consul, host)
@@ -99,7 +104,7 @@ def _consul(consul: Consul, host: Host) -> Consul:
 
 
 def _image_archive(consul: Consul, host: Host) -> str:
-    """Return the digest of a file with Consul's image, which this node has from now on.
+    """Return the digest of a file with Consul's image, which this node keeps for new machines.
 
     Where systemd runs Consul, the file is there already. Else it is made once for each image.
     """
@@ -116,10 +121,10 @@ def _image_archive(consul: Consul, host: Host) -> str:
     return keep_archive(host, consul.image, new_file)
 
 
-def settled(cluster: Cluster, web: Web) -> Cluster:
-    """Return the cluster with the digest of the program's file, which a URL alone leaves open.
+def with_agent_digest(cluster: Cluster, web: Web) -> Cluster:
+    """Return the cluster with `agent.sha256` filled in, if it gives only `agent.url`.
 
-    A new machine runs a file from there only if it has this digest.
+    A new machine runs the downloaded file only if it has this digest.
     """
     agent = cluster.agent
     if not agent.url or agent.sha256:

@@ -1,6 +1,7 @@
-"""Why `bootstrap` refuses a machine, before it changes any.
+"""The checks by which `bootstrap` refuses a machine before it changes any.
 
-Each refusal ends with what to do, and tests/unit/operations/provision/test_bootstrap_advice.py does that.
+Each refusal ends with what to do, and tests/unit/operations/provision/test_bootstrap_advice.py
+follows that advice.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from nodeagent.errors import RefusedError
 from nodeagent.operations.provision.machine_list import FactsByName, Target
 from nodeagent.steps.node.identity import NODE_NAME
 
-OLDEST_PYTHON = (3, 10)
-OLDEST_LINUX_FOR_PORTS = (5, 13)  # has tables of nftables that belong to a process
+MIN_PYTHON = (3, 10)
+MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
 
 
-def check_each(targets: Sequence[Target], facts: FactsByName, cluster: str) -> None:
+def check_machines(targets: Sequence[Target], facts: FactsByName, cluster: str) -> None:
     """Refuse a node of another cluster, an old Python, and a machine that is listed twice."""
     for target in targets:
         machine = facts[target.name]
@@ -29,7 +30,7 @@ def check_each(targets: Sequence[Target], facts: FactsByName, cluster: str) -> N
                 f"{target.name} is a node of cluster {machine.cluster}: take it out of the list, "
                 "or out of that cluster (nodeagent leave, then nodeagent reset there)"
             )
-        if machine.python < OLDEST_PYTHON:
+        if machine.python < MIN_PYTHON:
             version = ".".join(map(str, machine.python))
             raise RefusedError(
                 f"{target.name} has Python {version}, and nodeagent needs 3.10 or newer: create it "
@@ -52,11 +53,11 @@ def check_addresses_differ(targets: Sequence[Target]) -> None:
             )
 
 
-def check_nftables(targets: Sequence[Target], facts: FactsByName, place: str) -> None:
-    """Refuse a machine that cannot close the cluster's ports; `place` has the cluster's spec."""
+def check_nftables(targets: Sequence[Target], facts: FactsByName, spec_location: str) -> None:
+    """Refuse a machine that cannot close the cluster's ports; the fix names `spec_location`."""
     for target in targets:
         machine = facts[target.name]
-        if machine.linux < OLDEST_LINUX_FOR_PORTS:
+        if machine.linux < MIN_LINUX_FOR_CLOSED_PORTS:
             lack, fix = "Linux 5.13 or newer", "create it from a newer image"
         elif not machine.can_have_nft:
             lack, fix = "/usr/sbin/nft", "install the package nftables there"
@@ -64,34 +65,34 @@ def check_nftables(targets: Sequence[Target], facts: FactsByName, place: str) ->
             continue
         raise RefusedError(
             f"{target.name} needs {lack} to close the cluster's ports: {fix}, or create a firewall "
-            f"and set ports.cluster to open in {place}"
+            f"and set ports.cluster to open in {spec_location}"
         )
 
 
 def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
     """Refuse host names that are taken or cannot name a node: such a machine is never ready.
 
-    They are left to their owner to change, as /etc/hosts, mail and certificates may go by them.
+    They are left to their owner to change, as /etc/hosts, mail and certificates may depend on them.
     """
     counts = Counter(machine.hostname for machine in facts.values())
     node_names = {machine.hostname for machine in facts.values() if machine.cluster}
-    faults = []
+    problems = []
     commands = []
     for target in new_targets:
         hostname = facts[target.name].hostname
         if hostname == target.name.lower() and hostname not in node_names:
-            continue  # it is the others that have to give way
+            continue  # the other machines with this name have to be renamed
         if counts[hostname] == 1 and re.fullmatch(NODE_NAME, hostname):
             continue
-        faults.append(f"{target.name} is called {hostname!r}")
+        problems.append(f"{target.name} is called {hostname!r}")
         login = target.ssh if "@" in target.ssh else f"root@{target.ssh}"
         sudo = "" if login.startswith("root@") else "sudo "
         name = "NAME" if target.name.lower() in node_names else target.name
         commands.append(f"ssh {login} {sudo}hostnamectl set-hostname {name}")
-    if faults:
+    if problems:
         raise RefusedError(
-            f"{', '.join(faults)}, and each node needs a host name of its own, of letters, digits "
-            f"and dashes: {' && '.join(commands)}"
+            f"{', '.join(problems)}, and each node needs a host name of its own, of letters, "
+            f"digits and dashes: {' && '.join(commands)}"
         )
 
 
@@ -110,10 +111,11 @@ def check_processors(targets: Sequence[Target], facts: FactsByName, source: Targ
         check_processor(first.name, processor, source)
 
 
-def _processor_of(program: Path) -> str:
+def _release_architecture(program: Path) -> str:
     """Return which kind of processor a release's file is for; "" where it does not say.
 
-    Its name ends in that, unless it was installed as `nodeagent`. So does what it runs first.
+    The file's name ends with the architecture, unless it was installed as `nodeagent`. The
+    archive's `__main__.py` names it, too.
     """
     named = re.search(r"-(x86_64|aarch64)\.pyz$", program.name)
     if named:
@@ -127,8 +129,8 @@ def _processor_of(program: Path) -> str:
 
 
 def check_processor(name: str, processor: str, program: Path) -> None:
-    """A release has a file for each kind of processor."""
-    if _processor_of(program) not in ("", processor):
+    """Refuse a machine if the release's file is for another kind of processor."""
+    if _release_architecture(program) not in ("", processor):
         raise RefusedError(
             f"{name} has another kind of processor ({processor}) than {program.name} "
             "is for: name its file with --program"

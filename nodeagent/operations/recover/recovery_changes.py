@@ -1,8 +1,8 @@
 """The changes that `nodeagent recover` makes on a surviving server.
 
-Each works on what a stopped program has on its disk, or tells a running one to go on without the
-servers that are gone. Which comes when is decided in `recover.py`. A kill can come after any of
-them, so each can be made a second time.
+Each one changes the files of a stopped daemon, or makes a running one continue without the servers
+that are gone. `lost_quorum.py` decides their order. The process can be killed after any of them, so
+each is safe to repeat.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PEERS = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start
 
 @dataclass(frozen=True)
 class StopEngine:
-    """Stop the user's Engine, so that its Swarm's state can be copied or set aside."""
+    """Stop the user's Engine, so that its Swarm's state can be copied or moved away."""
 
     def __str__(self) -> str:
         return f"stop {paths.ENGINE_UNIT}, and this machine's containers with it"
@@ -41,10 +41,10 @@ class StopEngine:
 
 
 @dataclass(frozen=True)
-class KeepCopy:
-    """Copy a stopped program's data to where nothing changes it any more.
+class CopyData:
+    """Copy a stopped daemon's data to a directory where nothing changes it.
 
-    The copy is for root alone, as it holds the cluster's secrets.
+    Only root can read the copy, because it holds the cluster's secrets.
     """
 
     path: Path
@@ -60,8 +60,8 @@ class KeepCopy:
 
 
 @dataclass(frozen=True)
-class SetAside:
-    """Take a stopped program's data away from it, and keep a copy."""
+class MoveDataAway:
+    """Move a stopped daemon's data away, by copying and then removing it."""
 
     path: Path
     to: Path
@@ -71,16 +71,16 @@ class SetAside:
 
     def apply(self, host: Host) -> None:
         # Not renamed: the two may be on different file systems.
-        KeepCopy(self.path, self.to).apply(host)
+        CopyData(self.path, self.to).apply(host)
         host.files.remove_tree(self.path)
 
 
 @dataclass(frozen=True)
-class NeverBegin:
-    """Have this server's Consul join a cluster, and never begin one.
+class DisableConsulBootstrap:
+    """Remove `bootstrap_expect`, so that this Consul joins a cluster and never starts one.
 
-    Otherwise several survivors that re-join at once could elect a leader among themselves, and
-    begin a new, empty Consul. The step `consul` keeps this setting as it finds it.
+    Otherwise several survivors that rejoin at once could elect a leader among themselves, and start
+    a new, empty cluster. The step `consul` keeps this setting as it finds it.
     """
 
     def __str__(self) -> str:
@@ -95,7 +95,7 @@ class NeverBegin:
 
 
 @dataclass(frozen=True)
-class StandAlone:
+class MakeOnlyVoter:
     """Make this server the only one with a vote in Consul, from Consul's next start on.
 
     https://developer.hashicorp.com/consul/docs/troubleshoot/recover-from-server-failures
@@ -117,7 +117,7 @@ class StandAlone:
 
 
 @dataclass(frozen=True)
-class NewSwarmRaft:
+class ForceNewSwarmCluster:
     """Make this manager the only one of its Swarm: `docker swarm init --force-new-cluster`."""
 
     address: str  # where the other nodes reach it
@@ -147,5 +147,6 @@ class ForgetServer:
         members = {member.name for member in host.consul.members()}
         if self.name in members:
             host.consul.force_leave(self.name)
-        # Last, because `recover` takes a server that is still in the catalogue for unfinished work.
+        # This comes last, because `recover` treats a server that is still in the catalogue as
+        # unfinished work.
         host.consul.deregister_node(self.name)

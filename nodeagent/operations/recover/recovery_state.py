@@ -1,7 +1,8 @@
-"""What a surviving server can observe of a cluster that has lost its quorum.
+"""Observes a cluster that has lost its quorum, from a surviving server.
 
-`recover.py` decides by it. What needs a leader, in Consul or in the Swarm, can be observed only
-after that part is recovered: the later fields of `RecoveryState` fill as the recovery goes on.
+`lost_quorum.py` plans from this state. What needs a leader, in Consul or in the Swarm, can be
+observed only after that part is recovered, so the later fields of `RecoveryState` are filled in as
+the recovery proceeds.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import TypeVar
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine import consul_log
+from nodeagent.machine import consul_log, polling
 from nodeagent.machine.model import (
     MANAGER_SERVICE,
     Member,
@@ -32,10 +33,11 @@ from nodeagent.steps.swarm import mode
 
 T = TypeVar("T")
 
-# A leader counts as lost when none was there for so long. An election takes about two seconds.
-QUIET_S = 10
-LOG_LINES = 200  # with which Consul may end: a crash in Go shows what each of its threads did
-UNKNOWN = "unknown"  # SwarmInfo.state of an Engine that waits for its leader and does not answer
+# The leader counts as lost after this long without one. An election takes about two seconds.
+LEADER_TIMEOUT_S = 10
+LOG_LINES = 200  # of Consul's log; after a crash, Go prints the stack of every goroutine
+# SwarmInfo.state of an Engine that waits for its leader and does not answer.
+UNKNOWN_SWARM_STATE = "unknown"
 
 
 @dataclass(frozen=True)
@@ -43,19 +45,20 @@ class RecoveryState:
     """What can be observed from this server."""
 
     address: str
-    # Consul's; None if Consul does not answer here. Then only `damage` and `copies` are known.
+    # Consul's; None if Consul does not answer here. Then only `database_error` and `copies` are
+    # known.
     raft: Raft | None
     leader: str = ""  # Consul's, as `ip:port`
     former_address: str = ""  # of this server, where raft has it at another one
     answering: Set[str] = frozenset()  # other servers, in gossip or at their RPC port
-    # Servers alive in gossip and never in this raft: machines made anew, whatever their names.
-    strangers: tuple[str, ...] = ()
+    # Servers alive in gossip and never in this raft: recreated machines, whatever their names.
+    unknown_servers: tuple[str, ...] = ()
     alive: Set[str] = frozenset()  # all living members of gossip, this server included
     is_native: bool = True  # else the Swarm is a classic one, which has no raft
     swarm: SwarmInfo | None = None  # None if the Engine does not answer
-    copies: tuple[str, ...] = ()  # what this run has copied or set aside, by name
+    copies: tuple[str, ...] = ()  # names of what this run has copied or moved away
     swarm_directory: Path = Path()  # where the Engine keeps its Swarm's state
-    damage: str = ""  # what Consul says of its database, if it ends for that
+    database_error: str = ""  # Consul's error, if it exits because of a damaged database
 
     # With a leader in Consul only
     in_consul: Set[str] = frozenset()  # nodes of the catalogue, and `recorded_servers`
@@ -65,7 +68,7 @@ class RecoveryState:
     managers: Set[str] = frozenset()  # of the Swarm, by name, as Consul's catalogue has them
 
     @property
-    def others(self) -> tuple[RaftPeer, ...]:
+    def other_voters(self) -> tuple[RaftPeer, ...]:
         """The other servers with a vote in Consul."""
         if self.raft is None:
             return ()
@@ -82,51 +85,52 @@ def _has_no_leader(swarm: SwarmInfo | None) -> bool:
         return False
     if swarm.error:
         return True
-    return swarm.state in ("pending", "error", UNKNOWN)
+    return swarm.state in ("pending", "error", UNKNOWN_SWARM_STATE)
 
 
-def observe(spec: NodeSpec, host: Host, cold: Path) -> RecoveryState:
-    """Look at this server and its cluster.
+def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState:
+    """Observe this server and its cluster.
 
-    `cold` is the directory for this run's copies. A missing leader is waited for, for `QUIET_S`.
+    `copies_directory` is where this run keeps its copies. A missing leader is waited for, for up to
+    `LEADER_TIMEOUT_S`.
     """
     address = address_of(spec, host)
     if host.consul.self() is None:
-        damage = _damage_or_answer(spec, host)
-        if damage or host.consul.self() is None:
-            copies = host.files.names(cold)
-            return RecoveryState(address, raft=None, copies=copies, damage=damage)
+        database_error = _wait_for_answer_or_database_error(spec, host)
+        if database_error or host.consul.self() is None:
+            copies = host.files.names(copies_directory)
+            return RecoveryState(address, raft=None, copies=copies, database_error=database_error)
     raft = host.consul.raft()
-    leader = _patiently(host, host.consul.leader, lambda leader: not leader)
+    leader = _poll_while(host, host.consul.leader, lambda leader: not leader)
     state = RecoveryState(address, raft, leader)
     state = _observe_servers(host, state, raft)
     swarm_mode = mode.decide(spec, host)
     state = replace(
         state,
         is_native=not swarm_mode.is_classic,
-        copies=host.files.names(cold),
+        copies=host.files.names(copies_directory),
         swarm_directory=mode.data_root(host) / "swarm",
     )
     if leader:
         return _observe_with_leader(spec, host, state)
     if state.is_native:
-        return replace(state, swarm=_swarm(host))
+        return replace(state, swarm=_observe_swarm(host))
     return state
 
 
-def _damage_or_answer(spec: NodeSpec, host: Host) -> str:
-    """Wait until Consul answers, or has ended and says why; return what `_damage` does."""
+def _wait_for_answer_or_database_error(spec: NodeSpec, host: Host) -> str:
+    """Wait until Consul answers or has exited with a database error; return that error, or ""."""
 
-    def is_open(damage: str) -> bool:
-        return not damage and host.consul.self() is None
+    def is_undecided(database_error: str) -> bool:
+        return not database_error and host.consul.self() is None
 
-    return _patiently(host, lambda: _damage(spec, host), is_open)
+    return _poll_while(host, lambda: _database_error(spec, host), is_undecided)
 
 
-def _damage(spec: NodeSpec, host: Host) -> str:
-    """Return what a Consul that ends at each start says of its database; "" if that is whole.
+def _database_error(spec: NodeSpec, host: Host) -> str:
+    """Return the database error with which Consul exits at each start; "" if there is none.
 
-    One that runs has begun anew since, whatever its log says.
+    A Consul that is running has been restarted since, so its log is ignored.
     """
     lines: tuple[str, ...] = ()
     if spec.consul.runtime != "container":
@@ -151,37 +155,37 @@ def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoverySt
     living = [member for member in members if member.alive]
     servers = [member for member in living if member.server]
     other_servers = [server for server in servers if server.address != state.address]
-    strangers: Mapping[str, str] = {}
-    if not state.leader:  # which would take them in
-        strangers = _strangers(other_servers, raft)
+    unknown: Mapping[str, str] = {}
+    if not state.leader:  # a leader would admit them
+        unknown = _unknown_servers(other_servers, raft)
 
-    answering = {server.name for server in other_servers if server.address not in strangers}
-    for peer in state.others:
-        is_stranger = peer.address in strangers
-        if not is_stranger and host.consul.is_open(peer.address):
+    answering = {server.name for server in other_servers if server.address not in unknown}
+    for peer in state.other_voters:
+        is_unknown = peer.address in unknown
+        if not is_unknown and host.consul.is_open(peer.address):
             answering.add(peer.name)
-    names_of_strangers = sorted(strangers.values())
+    unknown_names = sorted(unknown.values())
     return replace(
         state,
         answering=answering,
-        strangers=tuple(names_of_strangers),
+        unknown_servers=tuple(unknown_names),
         alive={member.name for member in living},
     )
 
 
-def _strangers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]:
+def _unknown_servers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]:
     """Return the names, by address, of the servers that have no vote in this server's raft."""
     voters = {peer.id for peer in raft.peers}
     if not voters:
         return {}
-    strangers = [server for server in servers if server.node_id not in voters]
-    return {server.address: server.name for server in strangers}
+    unknown = [server for server in servers if server.node_id not in voters]
+    return {server.address: server.name for server in unknown}
 
 
 def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> RecoveryState:
-    """Add what only a Consul with a leader can tell, and the Swarm that it is compared with."""
+    """Add what only a Consul with a leader can report, and the Swarm's state to compare it with."""
     if state.is_native:
-        swarm = _patiently(host, lambda: _swarm(host), _has_no_leader)
+        swarm = _poll_while(host, lambda: _observe_swarm(host), _has_no_leader)
         state = replace(state, swarm=swarm)
     is_manager = state.swarm is not None and state.swarm.is_manager
     swarm_nodes: tuple[SwarmNode, ...] = ()
@@ -205,7 +209,7 @@ def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
     """Return the names of the servers that have a key of their own in Consul.
 
     A new leader takes servers that its gossip does not know out of the catalogue by itself. Their
-    keys stay, and show that the recovery has not come to its end.
+    keys stay, and show that the recovery is not finished.
     """
     keys = kv_keys.Keys(spec.key_prefix)
     key_prefix = keys.server("")
@@ -224,21 +228,19 @@ def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
     return record.swarm_id if record else ""
 
 
-def _swarm(host: Host) -> SwarmInfo | None:
+def _observe_swarm(host: Host) -> SwarmInfo | None:
     """Return the Engine's Swarm; an Engine that waits for its leader counts as having lost it."""
     try:
         info = host.engine.info()
     except HostError as error:
-        return SwarmInfo(UNKNOWN, error=str(error))
+        return SwarmInfo(UNKNOWN_SWARM_STATE, error=str(error))
     return info.swarm if info else None
 
 
-def _patiently(host: Host, ask: Callable[[], T], is_missing: Callable[[T], bool]) -> T:
-    """Ask until nothing is missing in the answer, for `QUIET_S` at most; return the last answer."""
-    clock = host.clock
-    deadline = clock.monotonic() + QUIET_S
-    answer = ask()
-    while is_missing(answer) and clock.monotonic() < deadline:
-        clock.wait(1)
-        answer = ask()
-    return answer
+def _poll_while(host: Host, read: Callable[[], T], is_missing: Callable[[T], bool]) -> T:
+    """Repeat `read` while `is_missing`, up to `LEADER_TIMEOUT_S`; return the last result."""
+    for _ in polling.attempts(host.clock, interval_s=1, timeout_s=LEADER_TIMEOUT_S):
+        result = read()
+        if not is_missing(result):
+            break
+    return result

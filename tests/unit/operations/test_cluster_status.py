@@ -48,15 +48,17 @@ def probes(
     members = [{"Node": name, "Status": status} for name, status in states.items()]
     return FakeProbes(
         answers={
-            cluster_status.MEMBERS: Answer(200, headers, members),
-            cluster_status.AGENTS: Answer(200, {}, list(agents)),
-            cluster_status.SERVICES: Answer(200, {}, dict.fromkeys((*OWN_SERVICES, *services))),
-            cluster_status.CRITICAL: Answer(200, {}, [{"ServiceName": name} for name in critical]),
+            cluster_status.MEMBERS_URL: Answer(200, headers, members),
+            cluster_status.AGENTS_URL: Answer(200, {}, list(agents)),
+            cluster_status.SERVICES_URL: Answer(200, {}, dict.fromkeys((*OWN_SERVICES, *services))),
+            cluster_status.CRITICAL_CHECKS_URL: Answer(
+                200, {}, [{"ServiceName": name} for name in critical]
+            ),
         }
     )
 
 
-STORIES = {
+SCENARIOS = {
     "ready": probes(agent("server1", READY), agent("worker1", "ready: worker in Swarm", "worker")),
     "mixed": probes(
         agent("worker4", "ready: worker in Swarm 1x2y3z4a5b6c7d8e9f0g1h2i3", "worker", "0.1.12"),
@@ -76,27 +78,32 @@ STORIES = {
 }
 
 
-@pytest.mark.parametrize("story", STORIES)
-def test_every_node_is_in_the_table(story: str) -> None:
-    cluster = cluster_status.read(STORIES[story])
-    assert_golden(f"cluster.{story}.txt", cluster_status.text(cluster, 80))
-    assert_golden(f"cluster.{story}.json", json.dumps(cluster, indent=2) + "\n")
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_every_node_is_in_the_table(scenario: str) -> None:
+    cluster = cluster_status.read(SCENARIOS[scenario])
+    assert_golden(f"cluster.{scenario}.txt", cluster_status.format_table(cluster, 80))
+    assert_golden(f"cluster.{scenario}.json", json.dumps(cluster, indent=2) + "\n")
     assert_fits(cluster, "cluster.schema.json")
 
 
 @pytest.mark.parametrize("columns", [60, 80, 132])
 def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
-    lines = cluster_status.text(cluster_status.read(STORIES["mixed"]), columns).splitlines()
+    lines = cluster_status.format_table(
+        cluster_status.read(SCENARIOS["mixed"]), columns
+    ).splitlines()
     assert max(map(len, lines)) <= columns
 
 
-def test_no_node_can_send_a_terminal_more_than_words() -> None:
+def test_no_node_can_send_a_terminal_more_than_plain_text() -> None:
     """Whoever is root on a worker writes what Consul has of it."""
     hostile = agent("a\x1b[1m", "ready\x1b[2J", role="wor\x9bker", version="0.1\r.0")
     cluster = cluster_status.read(probes(hostile, agent("b", READY, version="0.2")))
     assert cluster["nodes"][1]["sentence"] == "ready[2J"
     assert all(
-        map(str.isprintable, [cluster["sentence"], *cluster_status.text(cluster, 80).splitlines()])
+        map(
+            str.isprintable,
+            [cluster["sentence"], *cluster_status.format_table(cluster, 80).splitlines()],
+        )
     )
 
 
@@ -110,10 +117,10 @@ def test_the_newest_version_is_by_number_and_not_by_letters() -> None:
 @pytest.mark.parametrize(
     "url",
     [
-        cluster_status.MEMBERS,
-        cluster_status.AGENTS,
-        cluster_status.SERVICES,
-        cluster_status.CRITICAL,
+        cluster_status.MEMBERS_URL,
+        cluster_status.AGENTS_URL,
+        cluster_status.SERVICES_URL,
+        cluster_status.CRITICAL_CHECKS_URL,
     ],
 )
 @pytest.mark.parametrize("answer", ["timeout", Answer(500, {}, "No known Consul servers")])
@@ -129,7 +136,7 @@ def test_a_consul_that_does_not_say(url: str, answer: Answer | str) -> None:
 @pytest.mark.parametrize("word", WORDS.values(), ids=WORDS)
 def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
     """Also where it registers a service of that name for another node."""
-    before = cluster_status.read(STORIES["ready"])
+    before = cluster_status.read(SCENARIOS["ready"])
     server, worker = agent("server1", READY), agent("worker1", word, word, word)
     worker["Service"]["Meta"][word] = word
     stray = agent("server1", word, word, word)
@@ -137,8 +144,8 @@ def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
     cluster = cluster_status.read(probes(server, stray, worker))
     [row] = [row for row in cluster["nodes"] if row["name"] == "server1"]
     assert row == before["nodes"][0] | {"is_old": row["is_old"]}
-    table = cluster_status.text(cluster, 80)
-    assert len(table) < 3 * cluster_status.LONGEST_REPORT, "with the spaces before each line"
+    table = cluster_status.format_table(cluster, 80)
+    assert len(table) < 3 * cluster_status.MAX_REPORT_LENGTH, "with the spaces before each line"
     for line in table.splitlines():
         assert line.isprintable()
 
@@ -156,7 +163,7 @@ def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
         ),
     ],
 )
-def test_builds_of_one_version_are_told_apart(builds: list[str], says: str) -> None:
+def test_builds_of_one_version_are_distinguished(builds: list[str], says: str) -> None:
     agents = []
     for number, text in enumerate(builds):
         version, _, build = text.partition(" ")

@@ -70,36 +70,36 @@ def probes(*containers: dict[str, Any]) -> FakeProbes:
 
 
 def test_the_file() -> None:
-    text = compose.render(compose.read(probes(CONSUL, JOIN)))
+    text = compose.render(compose.inspect_containers(probes(CONSUL, JOIN)))
     assert_golden("docker-compose.yml", text)
     assert CANARY not in text
 
 
 def test_a_node_without_containers_has_a_file_without_services() -> None:
-    assert yaml.safe_load(compose.render(compose.read(probes()))) == {"services": {}}
+    assert yaml.safe_load(compose.render(compose.inspect_containers(probes()))) == {"services": {}}
 
 
 def test_a_system_engine_that_does_not_answer_is_an_error() -> None:
     with pytest.raises(HostError, match="refused"):
-        compose.read(FakeProbes())
+        compose.inspect_containers(FakeProbes())
 
 
 def read_by_compose(text: str, file: Path) -> Any:
     """The services as `docker-compose config` has them."""
     file.write_text(text)
-    words = [
+    argv = [
         str(programs.need("docker-compose", package="docker-compose")),
         "-f",
         str(file),
         "config",
     ]
-    done = subprocess.run(words, capture_output=True, text=True, env={TOKEN: "abc"})
+    done = subprocess.run(argv, capture_output=True, text=True, env={TOKEN: "abc"})
     assert done.returncode == 0, done.stderr
     return yaml.safe_load(done.stdout)["services"]
 
 
 def test_docker_compose_reads_the_same(tmp_path: Path) -> None:
-    text = compose.render(compose.read(probes(CONSUL, JOIN)))
+    text = compose.render(compose.inspect_containers(probes(CONSUL, JOIN)))
     services = read_by_compose(text, tmp_path / "docker-compose.yml")
     assert services["consul"]["command"] == ["agent", "-config-dir=/consul/config"]
     assert services["swarm-join"]["environment"] == {TOKEN: "abc"}

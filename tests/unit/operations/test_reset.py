@@ -15,7 +15,7 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import RefusedError
 from nodeagent.machine.model import ContainerState
 from nodeagent.operations.leave import leave_cluster
-from nodeagent.operations.reset import check, reset
+from nodeagent.operations.reset import refuse_losses, reset
 from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.classic import CLASSIC_ENGINE, MAX_ROUNDS
@@ -86,12 +86,12 @@ def assert_as_before(machine: Machine, before: dict[Path, str]) -> None:
 
 
 @pytest.mark.parametrize("resolved", [True, full(False)], ids=["resolved", "resolv-conf"])
-@pytest.mark.parametrize("way", [full("left"), "forced"])
-def test_killed_after_every_change_a_second_reset_finishes(way: str, resolved: bool) -> None:
-    def story(apply: Apply) -> None:
+@pytest.mark.parametrize("how", [full("left"), "forced"])
+def test_killed_after_every_change_a_second_reset_finishes(how: str, resolved: bool) -> None:
+    def scenario(apply: Apply) -> None:
         machine, before = installed(resolved=resolved)
         works(machine)
-        if way == "left":
+        if how == "left":
             left(machine)
         machine.systemd.disable(paths.AGENT_UNIT)
         try:
@@ -101,12 +101,12 @@ def test_killed_after_every_change_a_second_reset_finishes(way: str, resolved: b
         assert reset(machine.host, lambda _: None).is_ready
         assert_as_before(machine, before)
 
-    changes = killed_at_each_change(story)
+    changes = killed_at_each_change(scenario)
     assert changes > 30, "the run has become so short that this test says nothing"
 
 
-@pytest.mark.parametrize("way", ["left", "forced"])
-def test_of_a_classic_swarm_nothing_is_left(way: str) -> None:
+@pytest.mark.parametrize("how", ["left", "forced"])
+def test_of_a_classic_swarm_nothing_is_left(how: str) -> None:
     machine, before = installed()
     machine.program.installed_version = CLASSIC_ENGINE
     machine.spec = replace(machine.spec, swarm=replace(machine.spec.swarm, mode="auto"))
@@ -115,10 +115,10 @@ def test_of_a_classic_swarm_nothing_is_left(way: str) -> None:
         machine.clock.t += 10
     assert cycle.is_ready, cycle.message
     assert machine.engine.store
-    if way == "left":
+    if how == "left":
         left(machine)
-    for place in (Path("/var/lib/docker"), paths.ENGINE_KEY.parent):
-        machine.files.write(place / BESIDE / "1" / "key", "of a disk that was copied", 0o600)
+    for location in (Path("/var/lib/docker"), paths.ENGINE_KEY.parent):
+        machine.files.write(location / BESIDE / "1" / "key", "of a disk that was copied", 0o600)
     assert reset(machine.host, lambda _: None).is_ready
     assert_as_before(machine, before)
     assert machine.engine.store == {}
@@ -190,24 +190,24 @@ def test_a_part_that_fails_keeps_the_rest() -> None:
     assert machine.files.exists(paths.STATE), "the owner's file is kept there"
 
 
-def test_it_asks_for_words_first() -> None:
+def test_it_requires_options_for_what_would_be_lost() -> None:
     machine, _ = installed()
-    check(machine.host, force=False, drop_secrets=True)
+    refuse_losses(machine.host, force=False, drop_secrets=True)
     with pytest.raises(RefusedError, match="reset --drop-secrets"):
-        check(machine.host, force=False, drop_secrets=False)
+        refuse_losses(machine.host, force=False, drop_secrets=False)
     works(machine)
     machine.files.write(paths.RECOVERY_COPIES / "1/raft.db", "", 0o600)
     with pytest.raises(RefusedError) as refused:
-        check(machine.host, force=False, drop_secrets=False)
+        refuse_losses(machine.host, force=False, drop_secrets=False)
     assert str(refused.value) == (
         "this node is in its cluster, which would still count on it: nodeagent leave; "
         "/var/lib/nodeagent/cold has what recover kept, perhaps the last copy: move it away; "
         "/etc/nodeagent/secrets.json may be the last copy of the cluster's key: keep one elsewhere;"
         " or, if nobody needs any of it: nodeagent reset --force --drop-secrets"
     )
-    check(machine.host, force=True, drop_secrets=True)
+    refuse_losses(machine.host, force=True, drop_secrets=True)
     machine.files.write(paths.SECRETS, '{"gossip_key": "…"}', 0o600)
-    check(machine.host, force=True, drop_secrets=False)
+    refuse_losses(machine.host, force=True, drop_secrets=False)
 
 
 def test_a_command_of_the_owners_stays() -> None:

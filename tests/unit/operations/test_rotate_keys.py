@@ -32,7 +32,7 @@ def cluster() -> World:
     for address in ADDRESSES:
         world.machine(make_spec(), address)
     world.machine(make_spec("worker"), "10.10.0.21")
-    settle(world)
+    converge(world)
     return world
 
 
@@ -42,7 +42,7 @@ def cycles(world: World) -> None:
             run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
 
 
-def settle(world: World) -> None:
+def converge(world: World) -> None:
     for _ in range(MAX_ROUNDS):
         cycles = [
             run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
@@ -93,8 +93,8 @@ def assert_all_use(world: World, purpose: Purpose, old: ServerSecrets) -> None:
     assert world.gossip_keys == [key.reveal() for key in secrets.keys(first, PKI).gossip]
     generation = secrets.keys(first, PKI).generation
     ours = [t.description.split() for t in world.tokens.values() if "nodeagent" in t.description]
-    assert {words[1] for words in ours} == {generation}
-    assert ["node", "worker21"] in [words[2:4] for words in ours]
+    assert {fields[1] for fields in ours} == {generation}
+    assert ["node", "worker21"] in [fields[2:4] for fields in ours]
 
 
 @pytest.mark.parametrize("purpose", PURPOSES)
@@ -105,7 +105,7 @@ def test_a_key_is_rotated_without_a_restart(purpose: Purpose) -> None:
     runs = {name: machine.system_engine.runs for name, machine in world.machines.items()}
     command, lines = rotation(world)
     command.rotate(purpose)
-    settle(world)
+    converge(world)
     assert_all_use(world, purpose, old)
     assert runs == {name: machine.system_engine.runs for name, machine in world.machines.items()}
     assert [line for line in lines if line.startswith("done")] == [
@@ -121,7 +121,7 @@ def test_one_after_another_and_again() -> None:
         old = kept(world.machines["server11"])
         assert isinstance(old, ServerSecrets)
         rotation(world)[0].rotate(purpose)
-        settle(world)
+        converge(world)
     assert kept(world.machines["server11"]).serial == 15
 
 
@@ -166,9 +166,9 @@ def test_killed_after_each_of_its_writes_and_run_again(purpose: Purpose) -> None
         with pytest.raises(Killed):
             rotation(world)[0].rotate(purpose)
         assert restore()
-        settle(world)  # with two keys, in the middle, everything works
+        converge(world)  # with two keys, in the middle, everything works
         rotation(world)[0].rotate(purpose)
-        settle(world)
+        converge(world)
         assert_all_use(world, purpose, old)
 
 
@@ -192,7 +192,7 @@ def test_a_node_that_is_away_is_waited_for_and_named() -> None:
     rotation(world, without=("worker21",))[0].rotate("ca")
 
 
-def test_who_is_waited_for_long_has_a_way_out() -> None:
+def test_a_long_wait_gets_a_hint() -> None:
     world = cluster()
     world.machines["worker21"].lose_power()
     command, lines = rotation(world)
@@ -271,11 +271,11 @@ def test_who_goes_away_when_the_new_key_is_in_use_forgets_the_old_one_later() ->
     replace(command, say=say).rotate("tokens")
     assert lines[-1] == "done: every node to forget the old tokens key"
     worker.boot()
-    settle(world)
+    converge(world)
     assert kept(worker).serial == kept(world.machines["server11"]).serial
 
 
-def test_a_worker_made_from_old_user_data_is_told_why_it_is_not_admitted() -> None:
+def test_a_worker_made_from_old_user_data_learns_why_it_is_not_admitted() -> None:
     world = cluster()
     rotation(world)[0].rotate("tokens")
     late = world.machine(make_spec("worker"), "10.10.0.29")
@@ -289,7 +289,7 @@ def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_
     """Consul then makes the token that is in use itself, as on the first day."""
     world = cluster()
     rotation(world)[0].rotate("tokens")
-    settle(world)
+    converge(world)
     world.kv.clear()
     world.policies.clear()
     world.tokens = {acl.ANONYMOUS: World().tokens[acl.ANONYMOUS]}
@@ -317,13 +317,13 @@ def test_join_tokens_are_rotated_and_published() -> None:
     before = dict(world.kv)
     command, lines = rotation(world)
     command.rotate_swarm()
-    settle(world)
+    converge(world)
     changed = {key for key in world.kv if world.kv[key] != before.get(key)}
     keys = {"nodeagent/demo/swarm/manager-token", "nodeagent/demo/worker/swarm"}
     assert changed == keys
     assert lines[-1] == "they are published to the cluster"
     late = world.machine(make_spec("worker"), "10.10.0.29")
-    settle(world)
+    converge(world)
     assert late.engine.swarm_id
 
 
@@ -353,45 +353,48 @@ def test_a_node_that_was_forgotten_is_admitted_anew() -> None:
         "delete the requests of worker21",
         f"delete Consul's access policy {name}",
     ]
-    settle(world)
+    converge(world)
     with pytest.raises(UsageError, match="no machine named nobody"):
         command.forget("nobody")
 
 
 def test_who_began_from_older_secrets_writes_over_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two who begin together: what the faster one has written is there at the other's next look."""
+    """Two who begin together: what the faster one has written is there at the other's next read."""
     world = cluster()
     command, _ = rotation(world)
     newest = kept(world.machines["server12"])
     assert isinstance(newest, ServerSecrets)
-    consul, place = world.machines["server11"].consul, kv_keys.Keys(make_spec().key_prefix).state
+    consul, secrets_key = (
+        world.machines["server11"].consul,
+        kv_keys.Keys(make_spec().key_prefix).state,
+    )
     older_text = secrets.dump(replace(newest, serial=1)).reveal()
-    whole, looks = consul.get, itertools.count()
+    whole, calls = consul.get, itertools.count()
 
     def get(prefix: str) -> Mapping[str, Entry]:
-        if next(looks) == 1:
-            consul.transact(Op("set", place, older_text))
+        if next(calls) == 1:
+            consul.transact(Op("set", secrets_key, older_text))
         return whole(prefix)
 
     monkeypatch.setattr(consul, "get", get)
     with pytest.raises(HostError, match="somebody else is rotating keys"):
         command.rotate("ca")
-    assert world.kv[place].value == older_text
+    assert world.kv[secrets_key].value == older_text
 
 
 def test_secrets_that_no_server_knows_are_not_written_over_others() -> None:
-    """Two who rotate at the same instant: one wins, the other is told."""
+    """Two who rotate at the same instant: one wins, the other gets an error."""
     world = cluster()
     command, _ = rotation(world)
     host = world.machines["server12"].host
     newest = kept(world.machines["server12"])
-    place = kv_keys.Keys(make_spec().key_prefix).state
+    secrets_key = kv_keys.Keys(make_spec().key_prefix).state
     consul = world.machines["server11"].consul
     whole = consul.transact
 
     def late(*ops: Op) -> bool:
         consul.transact = whole  # type: ignore[method-assign] # back to what it was
-        host.consul.transact(Op("cas", place, secrets.dump(newest).reveal()))
+        host.consul.transact(Op("cas", secrets_key, secrets.dump(newest).reveal()))
         return whole(*ops)
 
     consul.transact = late  # type: ignore[method-assign] # the other one is faster

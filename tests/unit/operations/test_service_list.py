@@ -39,14 +39,17 @@ def instance(
 def probes(**services: list[dict[str, Any]]) -> FakeProbes:
     own = {"consul": [], "nodeagent": ["server"], "docker-engine": [], "swarm-manager": []}
     answers = {
-        f"{service_list.HTTP}/health/service/{name.replace('/', '%2F')}?stale": Answer(
+        f"{service_list.CONSUL_API}/health/service/{name.replace('/', '%2F')}?stale": Answer(
             200, {}, instances
         )
         for name, instances in services.items()
     }
     names = {**own, **{key: [] for key in services}}
     return FakeProbes(
-        answers={f"{service_list.HTTP}/catalog/services?stale": Answer(200, {}, names), **answers}
+        answers={
+            f"{service_list.CONSUL_API}/catalog/services?stale": Answer(200, {}, names),
+            **answers,
+        }
     )
 
 
@@ -92,7 +95,7 @@ def test_a_name_that_consul_cannot_be_asked_for_hides_no_other(status: int) -> N
     """Root on any worker may register it."""
     name = "shop//web\x1b[2J"
     answers = probes(**{"web": [instance(21, 80)], name: []})
-    refused = f"{service_list.HTTP}/health/service/shop%2F%2Fweb%1B%5B2J?stale"
+    refused = f"{service_list.CONSUL_API}/health/service/shop%2F%2Fweb%1B%5B2J?stale"
     answers.answers[refused] = Answer(status, {}, "Moved Permanently")
     listed = service_list.read(answers)
     assert_fits(listed, "services.schema.json")
@@ -105,6 +108,6 @@ def test_a_name_that_consul_cannot_be_asked_for_hides_no_other(status: int) -> N
 def test_without_consul_there_is_no_answer() -> None:
     refusal = Answer(500, {}, "No cluster leader")
     silent = probes()
-    silent.answers[f"{service_list.HTTP}/catalog/services?stale"] = refusal
+    silent.answers[f"{service_list.CONSUL_API}/catalog/services?stale"] = refusal
     with pytest.raises(HostError, match="500 No cluster leader"):
         service_list.read(silent)

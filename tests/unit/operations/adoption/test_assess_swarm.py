@@ -1,4 +1,4 @@
-"""What `adopt` makes of the machines that it has looked at."""
+"""What `adopt` makes of the machines that it has inspected."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import pytest
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.adoption import inspect_machine
-from nodeagent.operations.adoption.assess_swarm import Member, Survey
+from nodeagent.operations.adoption.assess_swarm import AdoptionCandidate, SwarmSurvey
 from nodeagent.operations.provision.machine_list import Target
 
 ENTRY = SwarmNode("id", "alder", "manager", "ready", address="10.0.0.1", is_reachable=True)
-FOUND = inspect_machine.Found(
+FOUND = inspect_machine.SwarmMachineFacts(
     name="alder",
     processor="x86_64",
     python=(3, 11),
@@ -37,17 +37,17 @@ FOUND = inspect_machine.Found(
 )
 
 
-def survey(left_out: SwarmNode | None = None, **changes: Any) -> Survey:
+def survey(left_out: SwarmNode | None = None, **changes: Any) -> SwarmSurvey:
     found = replace(FOUND, **changes)
-    member = Member(Target(found.name, "10.0.0.1", "10.0.0.1", "server"), found, ENTRY)
+    member = AdoptionCandidate(Target(found.name, "10.0.0.1", "10.0.0.1", "server"), found, ENTRY)
     if left_out is None:
-        return Survey(found, [member], {})
+        return SwarmSurvey(found, [member], {})
     why = "not reached" if left_out.is_reachable else left_out.state
-    return Survey(replace(found, nodes=(ENTRY, left_out)), [member], {left_out.id: why})
+    return SwarmSurvey(replace(found, nodes=(ENTRY, left_out)), [member], {left_out.id: why})
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "expected"),
     [
         ({"cluster": "other"}, "alder is a node of cluster other"),
         ({"name": "my_host"}, "cannot name a node"),
@@ -59,9 +59,9 @@ def survey(left_out: SwarmNode | None = None, **changes: Any) -> Survey:
         ({"left_out": replace(ENTRY, id="2", name="birch")}, "the manager birch is not reached"),
     ],
 )
-def test_what_keeps_a_swarm_from_being_adopted(changes: dict[str, Any], words: str) -> None:
+def test_what_keeps_a_swarm_from_being_adopted(changes: dict[str, Any], expected: str) -> None:
     survey().check("demo")
-    with pytest.raises(RefusedError, match=words):
+    with pytest.raises(RefusedError, match=expected):
         survey(**changes).check("demo")
 
 
@@ -80,7 +80,7 @@ def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known(
     gone = replace(ENTRY, id="2", name="birch\x1b[2J", state="down", is_reachable=False)
     found = survey(gone, daemon_json='{"log-driver": "journald"}')
     found.check("demo")
-    said = list(found.paragraphs(found.cluster("demo")))
+    said = list(found.describe(found.cluster("demo")))
     assert "  alder: dns" in said
     assert said[-1].endswith("If it is gone for good: docker node demote 2")
     assert "\x1b" not in "".join(said)
@@ -89,4 +89,4 @@ def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known(
 @pytest.mark.parametrize("output", ["", "Welcome!", "[]", '{"addresses": ["x"]}'])
 def test_an_answer_that_is_none(output: str) -> None:
     with pytest.raises(HostError, match="unclear answer"):
-        inspect_machine.read("alder", output)
+        inspect_machine.parse_facts("alder", output)

@@ -73,7 +73,7 @@ WAS_WORKER = replace(
 OUT = replace(BASE, swarm=SwarmInfo(), nodes=None)
 GONE = replace(OUT, containers={}, consul_answers=False, leader="", entries=None, services=())
 FEW = "fix boot another server, or bring back one that is away"
-TOLD = f"{FEW}; or nodeagent leave --without-quorum"
+FEW_OR_FORCE = f"{FEW}; or nodeagent leave --without-quorum"
 
 
 def word(node: str, text: str) -> dict[str, Entry]:
@@ -106,7 +106,7 @@ def word(node: str, text: str) -> dict[str, Entry]:
         pytest.param(
             replace(BASE, nodes=None, entries=word("server11", "drained id1")),
             ["wait the Swarm's managers to accept this node as a worker"],
-            id="demoted-and-not-told-yet",
+            id="demoted-and-not-notified-yet",
         ),
         pytest.param(
             replace(BASE, nodes=None), ["wait the Swarm's managers to have a quorum"],
@@ -122,17 +122,17 @@ def word(node: str, text: str) -> dict[str, Entry]:
         pytest.param(
             replace(BASE, alive=NAMES[:2]),
             ["block without server11 there would be 1 Consul servers (server12), and a quorum "
-             "takes 2", TOLD], id="another-server-is-away",
+             "takes 2", FEW_OR_FORCE], id="another-server-is-away",
         ),
         pytest.param(
             replace(BASE, voters=NAMES[:2], alive=NAMES[:2]),
             ["block without server11 there would be 1 Consul servers (server12), and a quorum "
-             "takes 2", TOLD], id="two-are-left-of-three",
+             "takes 2", FEW_OR_FORCE], id="two-are-left-of-three",
         ),
         pytest.param(
             replace(BASE, nodes=AWAY),
             ["block without server11 there would be 1 Swarm managers (server12), and a quorum "
-             "takes 2", TOLD], id="a-manager-is-away",
+             "takes 2", FEW_OR_FORCE], id="a-manager-is-away",
         ),
         pytest.param(
             replace(
@@ -140,7 +140,7 @@ def word(node: str, text: str) -> dict[str, Entry]:
                 nodes=AWAY,
             ),
             ["block without server11 there would be 1 Swarm managers (server12), and a quorum "
-             "takes 2", TOLD], id="a-worker-that-was-promoted-by-hand",
+             "takes 2", FEW_OR_FORCE], id="a-worker-that-was-promoted-by-hand",
         ),
         pytest.param(
             replace(BASE, leader="", entries=None, voters=(), alive=(), services=()),
@@ -152,7 +152,7 @@ def word(node: str, text: str) -> dict[str, Entry]:
             ["do start container consul in the System Engine"], id="consul-is-down",
         ),
         pytest.param(
-            replace(BASE, containers={}, is_hidden=True),
+            replace(BASE, containers={}, is_system_engine_unreachable=True),
             ["wait the System Engine to answer on its socket"], id="containers-not-to-be-seen",
         ),
         pytest.param(
@@ -253,7 +253,7 @@ def test_leave(state: DepartureState, plan: list[str]) -> None:
         ),
     ],
 )  # fmt: skip
-def test_leave_when_told_in_words(state: DepartureState, plan: list[str]) -> None:
+def test_leave_without_quorum(state: DepartureState, plan: list[str]) -> None:
     assert plan_lines(diff(SERVER, state, without_quorum=True)) == plan
 
 
@@ -288,7 +288,7 @@ def test_consul_under_systemd_is_not_started_again_while_it_leaves() -> None:
             ["do release the server name server11"], id="its-name-first",
         ),
         pytest.param(
-            replace(BASE, kept=("/var/lib/nodeagent/cold",)),
+            replace(BASE, server_data_directories=("/var/lib/nodeagent/cold",)),
             ["block /var/lib/nodeagent/cold may hold the cluster's keys, which a worker may not "
              "have", "fix move that to another machine, or remove it"], id="kept-a-cold-copy",
         ),
@@ -332,11 +332,12 @@ def test_server_becomes_worker(state: DepartureState, plan: list[str]) -> None:
     ("state", "plan"),
     [
         pytest.param(
-            replace(WAS_WORKER, problem="/etc/nodeagent/secrets.json: holds a worker's secrets"),
+            replace(WAS_WORKER,
+                    secrets_problem="/etc/nodeagent/secrets.json: holds a worker's secrets"),
             ["block this worker is to be a server: /etc/nodeagent/secrets.json: holds a worker's "
              "secrets",
              "fix bring a server's secrets.json: nodeagent install --spec "
-             "/etc/nodeagent/node.yaml --secrets FILE; or put role: worker back"], id="no-key",
+             "/etc/nodeagent/node.yaml --secrets FILE; or go back to role: worker"], id="no-key",
         ),
         pytest.param(
             replace(WAS_WORKER, secrets=server_secrets()),
@@ -473,7 +474,7 @@ def test_an_engine_in_a_swarm_of_its_owners_stays_there(name: str) -> None:
     assert not node.consul_is_up
 
 
-def test_of_three_servers_one_may_go_and_the_next_one_when_told_so() -> None:
+def test_of_three_servers_one_may_go_and_the_next_one_only_if_forced() -> None:
     world = busy_cluster()
     _, second, third = (world.machines[name] for name in NAMES)
     assert leave_cluster(world, third).is_ready
@@ -491,7 +492,7 @@ def test_of_three_servers_one_may_go_and_the_next_one_when_told_so() -> None:
     assert world.leader()
 
 
-def test_without_a_quorum_it_waits_unless_told() -> None:
+def test_without_a_quorum_it_waits_unless_forced() -> None:
     world = busy_cluster()
     first, second, third = (world.machines[name] for name in NAMES)
     for server in (second, third):
@@ -508,7 +509,7 @@ def test_without_a_quorum_it_waits_unless_told() -> None:
     assert first.files.exists(paths.QUARANTINE / kept[0] / "raft" / "raft.db")
 
 
-def test_a_worker_that_is_told_so_leaves_without_a_server_to_help_it() -> None:
+def test_a_worker_that_is_forced_leaves_without_a_server_to_help_it() -> None:
     """Of the servers one is left, whose Consul leads and whose agent waits for others."""
     world = busy_cluster()
     worker = next(machine for machine in world.machines.values() if machine.spec.role == "worker")
@@ -654,7 +655,7 @@ def rename(machine: Machine, name: str, lasting: str = "") -> None:
     machine.files.texts[identity.HOSTNAME] = f"{lasting or name}\n"
 
 
-def settled(world: World, machine: Machine, tmp_path: Path) -> None:
+def converge_fully(world: World, machine: Machine, tmp_path: Path) -> None:
     """Everybody is ready, and what is seen to afterwards is done."""
     turned(world, machine, tmp_path)
     for _ in range(3):
@@ -676,7 +677,7 @@ def test_a_worker_that_is_renamed_goes_on_and_its_old_name_ends(tmp_path: Path) 
     before = worker.engine.node_id, worker.engine.joins
     assert traces(world, "worker21"), "what is looked for can be found"
     rename(worker, "web1")
-    settled(world, worker, tmp_path)
+    converge_fully(world, worker, tmp_path)
     assert swarm.workers == {"web1"}
     assert (worker.engine.node_id, worker.engine.joins) == before, "its tasks run on"
     assert traces(world, "worker21") == []
@@ -692,7 +693,7 @@ def test_killed_after_every_change_it_goes_on_under_its_new_name(tmp_path: Path)
             rounds(partial(one_round, worker, tmp_path, killer(after)))
         worker.lose_power()
         worker.boot()
-        settled(world, worker, tmp_path)
+        converge_fully(world, worker, tmp_path)
         assert "web1" in world.machines, after
         assert traces(world, "worker21") == [], after
 

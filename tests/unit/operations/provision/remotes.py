@@ -15,7 +15,7 @@ import yaml
 from nodeagent.errors import AnotherKey, NotReached
 from nodeagent.features.backups.restore_source import Source
 from nodeagent.operations.provision import bootstrap, cloud_config, machine_list
-from nodeagent.operations.provision.bootstrap import Bootstrap, Order
+from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.spec import secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
@@ -31,7 +31,7 @@ class Remote:
 
     about: dict[str, Any]  # what it answers otherwise than a droplet
     refuses: int = 0  # so many logins, before it lets anybody in
-    words: str = "Connection refused"
+    login_error: str = "Connection refused"
     key: str = ""  # by which it is known
     has_another_key: bool = False
     installed: dict[str, str] = field(default_factory=dict)
@@ -60,17 +60,17 @@ class FakeShell:
         remote = self.remotes[machine]
         if remote.has_another_key:
             raise AnotherKey(machine, "SHA256:new", f"ssh-keygen -R {machine}")
-        if remote.words != "Connection refused":  # then somebody is there
+        if remote.login_error != "Connection refused":  # then somebody is there
             remote.key = f"ED25519 of {machine}"
         if remote.refuses:
             remote.refuses -= 1
-            raise NotReached("log in to", machine, remote.words)
+            raise NotReached("log in to", machine, remote.login_error)
         remote.key = f"ED25519 of {machine}"
         word = command.split()[0]
         self.commands.append((machine, word))
         if word == "python3":
             return json.dumps(_droplet(machine) | remote.about)
-        if command == bootstrap.INSTALL:
+        if command == bootstrap.INSTALL_SCRIPT:
             with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
                 for entry in archive:
                     file = archive.extractfile(entry)
@@ -147,7 +147,7 @@ class Rig:
         work = Bootstrap(self.shell, self.files, web, PKI, FakeClock(), self.said.append)
         targets = machine_list.parse(self.text, self.servers)
         return work.run(
-            Order("demo", targets, Program(self.program), self.may_be_open, self.source)
+            BootstrapRequest("demo", targets, Program(self.program), self.may_be_open, self.source)
         )
 
     def write(self, text: str) -> None:

@@ -86,14 +86,14 @@ def test_the_owners_file_counts_and_is_completed(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected"),
     [("engine: [", "cluster.yaml:1"), ("- one\n- two\n", "cluster.yaml")],
     ids=["no-yaml", "a-list"],
 )
-def test_an_owners_file_that_cannot_be_read_is_named(text: str, words: str) -> None:
+def test_an_owners_file_that_cannot_be_read_is_named(text: str, expected: str) -> None:
     lab = rig()
     lab.files.write(Path("demo/cluster.yaml"), text, 0o600)
-    with pytest.raises(SpecError, match=words) as caught:
+    with pytest.raises(SpecError, match=expected) as caught:
         lab.run()
     assert "security" not in str(caught.value), "it was blamed for a key that we added"
 
@@ -104,15 +104,15 @@ def test_a_machine_that_boots_is_waited_for() -> None:
     assert lab.said.count("worker1: wait for it to accept our login") == 1
 
 
-def test_who_is_trusted_from_now_on_is_told_once() -> None:
+def test_a_new_host_key_is_reported_once() -> None:
     """Also where the login is refused, for its key is kept by then."""
-    refused = Remote(a_machine().about, refuses=3, words="Permission denied")
+    refused = Remote(a_machine().about, refuses=3, login_error="Permission denied")
     known = a_machine()
     known.key = "ED25519 of 203.0.113.1"
     lab = rig(server1=known, worker2=refused)
     lab.run()
-    told = [line for line in lab.said if "first contact" in line]
-    assert told == ["worker1: first contact, trusted by its key ED25519 of 203.0.113.2"]
+    reported = [line for line in lab.said if "first contact" in line]
+    assert reported == ["worker1: first contact, trusted by its key ED25519 of 203.0.113.2"]
 
 
 @pytest.mark.parametrize("text", ["\n", "Welcome!", "- 1", "a: [", "write_files: [{path: /x}]"])
@@ -125,25 +125,25 @@ def test_a_server_that_sends_no_user_data(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("remote", "words"),
+    ("remote", "expected"),
     [
         pytest.param(a_machine(spec="cluster: other"), "is a node of cluster other", id="anothers"),
         pytest.param(a_machine(interfaces=[]), "has no address 10.0.0.2", id="no-such-address"),
         pytest.param(a_machine(python=[3, 9]), "has Python 3.9", id="too-old"),
         pytest.param(a_machine(processor="aarch64"), "another kind of processor", id="arm"),
         pytest.param(
-            Remote({}, refuses=10**6, words="Permission denied (publickey)"),
+            Remote({}, refuses=10**6, login_error="Permission denied (publickey)"),
             "Permission denied",
             id="no-key",
         ),
         pytest.param(Remote({}, refuses=10**6), "Connection refused", id="never-there"),
     ],
 )
-def test_what_cannot_become_a_node_is_told_before_anything_is_done(
-    remote: Remote, words: str
+def test_what_cannot_become_a_node_is_reported_before_anything_is_done(
+    remote: Remote, expected: str
 ) -> None:
     lab = rig(worker2=remote)
-    with pytest.raises((RefusedError, HostError), match=words):
+    with pytest.raises((RefusedError, HostError), match=expected):
         lab.run()
     assert not lab.shell.remotes["203.0.113.1"].installed
 
@@ -184,13 +184,13 @@ def test_a_program_that_did_not_arrive_whole_is_not_kept(tmp_path: Path, *, is_w
     file = tmp_path / "kept here/program"
     digest = hashlib.sha256(PROGRAM.encode()).hexdigest()
     sent = PROGRAM if is_whole else PROGRAM[:-1]
-    command = ["sh", "-c", bootstrap.KEEP, "sh", str(file), digest]
+    command = ["sh", "-c", bootstrap.UPLOAD_SCRIPT, "sh", str(file), digest]
     done = subprocess.run(command, input=sent, text=True, capture_output=True)
     assert (done.returncode == 0, file.exists()) == (is_whole, is_whole)
 
 
 def test_the_processor_of_a_program_that_is_installed_as_nodeagent(tmp_path: Path) -> None:
-    """Its name tells none then."""
+    """Its name does not give the processor then."""
     with zipfile.ZipFile(tmp_path / "nodeagent", "w") as archive:
         archive.writestr("__main__.py", "def main(machine): ...\n\nmain('aarch64')\n")
     preflight.check_processor("server1", "aarch64", tmp_path / "nodeagent")
@@ -247,12 +247,12 @@ def test_who_logs_in_as_a_user_renames_with_sudo() -> None:
         lab.run(LIST.replace("203.0.113.2", "me@203.0.113.2"))
 
 
-def test_another_name_than_the_lists_is_told_once() -> None:
+def test_a_host_name_that_differs_from_the_list_is_reported_once() -> None:
     lab = rig(server1=a_machine(hostname="Server1.example.com"), worker2=a_machine(hostname="vps7"))
     lab.run()
     lab.run()
-    told = [line for line in lab.said if "host name" in line]
-    assert told == ["worker1: the cluster will call it vps7, which is its host name"]
+    reported = [line for line in lab.said if "host name" in line]
+    assert reported == ["worker1: the cluster will call it vps7, which is its host name"]
 
 
 # -- machines from an image

@@ -1,6 +1,6 @@
-"""Each way out that a refusal of `bootstrap` names is taken, and then it goes on to the end.
+"""The advice of each refusal of `bootstrap` is followed, and then it runs to the end.
 
-A case makes the fault, and returns the words of the advice and what following them does.
+A case makes the fault, and returns the text of the advice and what following them does.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.unit.operations.provision.remotes import LIST, OWNERS_FILE, Rig, a_ma
 
 SERVER, WORKER, THIRD = "203.0.113.1", "203.0.113.2", "203.0.113.3"
 PUBLIC_LIST = f"server1 {SERVER}\nworker1 {WORKER}\n"
-Follow = Callable[[Rig, str], object]  # gets the refusal's sentence
+Follow = Callable[[Rig, str], object]  # gets the refusal's message
 Fault = Callable[[Rig], object]
 
 
@@ -44,7 +44,7 @@ def each(*faults: Fault) -> Fault:
 
 
 def then(action: Fault) -> Follow:
-    return lambda lab, _sentence: action(lab)
+    return lambda lab, _message: action(lab)
 
 
 def no_firewall(lab: Rig) -> None:
@@ -72,47 +72,47 @@ def a_new_worker(lab: Rig) -> None:
 
 
 def take_out(pattern: str) -> Follow:
-    def follow(lab: Rig, sentence: str) -> None:
-        [name] = re.findall(pattern, sentence)
+    def follow(lab: Rig, message: str) -> None:
+        [name] = re.findall(pattern, message)
         lab.text = re.sub(rf"(?m)^{name} .*\n", "", lab.text)
 
     return follow
 
 
-def set_key(lab: Rig, sentence: str) -> None:
-    """`set ports.cluster to VALUE in PLACE`."""
-    [(value, place)] = re.findall(r"set ports\.cluster to (\w+) in (\S+)", sentence)
-    if place == str(OWNERS_FILE):
+def set_key(lab: Rig, message: str) -> None:
+    """`set ports.cluster to VALUE in FILE`."""
+    [(value, location)] = re.findall(r"set ports\.cluster to (\w+) in (\S+)", message)
+    if location == str(OWNERS_FILE):
         content = yaml.safe_load(lab.files.read(OWNERS_FILE) or "{}")
         lab.write(yaml.safe_dump(content | {"ports": {"cluster": value}}))
         return
-    assert f"{place} of each node" in sentence
+    assert f"{location} of each node" in message
     for node in filter(spec_of, lab.shell.remotes.values()):
         node.edit_spec(ports={"cluster": value})
 
 
-def set_key_behind_a_firewall(lab: Rig, sentence: str) -> None:
+def set_key_behind_a_firewall(lab: Rig, message: str) -> None:
     a_firewall(lab)
-    set_key(lab, sentence)
+    set_key(lab, message)
 
 
-def write_into_nodes(lab: Rig, _sentence: str) -> None:
+def write_into_nodes(lab: Rig, _message: str) -> None:
     for node in filter(spec_of, lab.shell.remotes.values()):
         node.edit_spec(**yaml.safe_load(lab.files.read(OWNERS_FILE) or ""))
 
 
-def rename(lab: Rig, sentence: str) -> None:
-    for login, name in re.findall(r"ssh root@(\S+) hostnamectl set-hostname (\w+)", sentence):
+def rename(lab: Rig, message: str) -> None:
+    for login, name in re.findall(r"ssh root@(\S+) hostnamectl set-hostname (\w+)", message):
         lab.shell.remotes[login].about["hostname"] = name.replace("NAME", "another")
 
 
-def third_word(lab: Rig, sentence: str) -> None:
-    [addresses] = re.findall(r"\(it has (.*)\)", sentence)
+def third_word(lab: Rig, message: str) -> None:
+    [addresses] = re.findall(r"\(it has (.*)\)", message)
     lab.text = lab.text.replace("10.9.9.9", addresses.split(", ")[-1])
 
 
-def forget_key(lab: Rig, sentence: str) -> None:
-    for login in re.findall(r"ssh-keygen -R ([\d.]+)", sentence):
+def forget_key(lab: Rig, message: str) -> None:
+    for login in re.findall(r"ssh-keygen -R ([\d.]+)", message):
         lab.shell.remotes[login].has_another_key = False
 
 
@@ -183,10 +183,10 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
     ),
     "open-firewall": (no_firewall, "first create a firewall", then(a_firewall)),
     "open-closed": (no_firewall, "set ports.cluster to closed", set_key),
-    "open-meant": (no_firewall, "add --open", then(option("may_be_open", True))),
+    "open-on-purpose": (no_firewall, "add --open", then(option("may_be_open", True))),
     "open-later-closed": (each(running, no_firewall, one_more()), "of each node", set_key),
     "left-open-closed": (LEFT_OPEN, "set ports.cluster to closed", set_key),
-    "left-open-meant": (LEFT_OPEN, "add --open", then(option("may_be_open", True))),
+    "left-open-on-purpose": (LEFT_OPEN, "add --open", then(option("may_be_open", True))),
     "no-nft": (NO_NFT, "install the package nftables", then(worker(can_have_nft=True))),
     "no-nft-firewall": (
         NO_NFT,
@@ -235,7 +235,7 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         then(listing(LIST)),
     ),
     "no-address-yet": (listing(f"{LIST}worker2\n"), "ask for the list again", then(listing(LIST))),
-    "no-machines": (listing(""), f"each line has {machine_list.LINE}", then(listing(LIST))),
+    "no-machines": (listing(""), f"each line has {machine_list.LINE_FORMAT}", then(listing(LIST))),
 }
 
 

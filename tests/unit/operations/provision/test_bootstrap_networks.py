@@ -73,7 +73,7 @@ def has_key(remote: Remote) -> bool:
             ("wg0 10.8.0.1/32, eth0 10.1.0.5/24", "wg0 10.8.0.2/32, eth0 10.2.0.5/24"),
             "wg0 10.8.0.3/32, eth0 10.3.0.5/24",
             None,
-            id="only-the-interface-tells",
+            id="only-the-interface-matches",
         ),
     ],
 )
@@ -120,7 +120,7 @@ def test_a_machine_that_is_added_by_its_login_alone_takes_the_private_address() 
     assert spec_of(lab.shell.remotes["203.0.113.3"])["address"] == "metadata:private"
 
 
-# -- what strangers reach
+# -- what outsiders reach
 
 
 @pytest.mark.parametrize("may_be_open", [False, True])
@@ -156,7 +156,7 @@ def test_a_node_that_is_still_open_is_named() -> None:
         pytest.param("eth1 10.0.0.1/24, eth0 192.0.2.1/24", "", id="it-has-a-public-one-too"),
     ],
 )
-def test_a_list_of_two_columns_gets_a_look_at_the_firewall(address: str, text: str) -> None:
+def test_with_a_list_of_two_columns_the_firewall_is_checked(address: str, text: str) -> None:
     lab = three(address)
     lab.write(text)
     lab.shell.is_behind_firewall = False
@@ -232,7 +232,7 @@ def test_an_edited_file_is_not_taken_for_done() -> None:
         lab.run()
 
 
-def test_what_was_taken_out_and_a_worker_that_differs_are_told_of() -> None:
+def test_removed_keys_and_a_worker_that_differs_are_reported() -> None:
     lab = rig()
     lab.write("balance: true\nports: {public: [80]}")
     lab.run()

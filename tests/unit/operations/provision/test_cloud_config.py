@@ -65,7 +65,7 @@ def test_it_carries_the_spec_of_its_role_for_root_alone(role: Role) -> None:
     assert (node.role, node.servers, node.agent) == (role, 3, Agent())
 
 
-def test_the_example_of_machines_from_an_image_looks_for_the_program_there() -> None:
+def test_the_example_of_machines_from_an_image_expects_the_program_there() -> None:
     path = PROJECT / "cloud-init/image-cluster.example.yaml"
     example = spec.load(path, Cluster)
     staged = files_of(cloud_config.render(example, "server", render_examples.NO_KEYS))
@@ -96,7 +96,7 @@ def test_it_runs_the_bootstrap_script_as_committed() -> None:
         ),
     ],
 )
-def test_the_script_is_told_where_nodeagent_comes_from(agent: dict[str, str]) -> None:
+def test_the_script_gets_the_source_of_nodeagent(agent: dict[str, str]) -> None:
     staged = files_of(cloud_config.render(cluster(Agent(**agent)), "worker", None))
     assert json.loads(staged[f"{STAGE}/bootstrap.json"]["content"]) == {
         "spec": f"{STAGE}/node.yaml",

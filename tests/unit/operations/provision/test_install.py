@@ -19,7 +19,7 @@ from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.provision import install
-from nodeagent.operations.provision.install import PENDING, Program
+from nodeagent.operations.provision.install import PENDING_MARKER, Program
 from nodeagent.spec.secrets import dump, for_workers, new
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.fakes import FakeFiles
@@ -53,10 +53,12 @@ class Refused(Exception):
 
 
 class Disk(FakeFiles):
-    """The fake file system, with modes looked at: what may hold a secret is for root alone."""
+    """The fake file system, with modes checked: what may hold a secret is for root alone."""
 
     def write(self, path: Path, text: str, mode: int | None) -> None:
-        secret = path in (paths.SPEC, paths.SECRETS, PENDING) or path.parent == paths.ORIGINALS
+        secret = (
+            path in (paths.SPEC, paths.SECRETS, PENDING_MARKER) or path.parent == paths.ORIGINALS
+        )
         if secret or path == paths.LAUNCHER or path.parent == paths.UNITS:
             assert mode == (0o600 if secret else 0o755 if path == paths.LAUNCHER else 0o644)
         super().write(path, text, mode)
@@ -102,7 +104,7 @@ class Node:
 
     def enable(self, name: str) -> None:
         assert self.files.exists(paths.UNITS / name), "enabled before it was there"
-        self.files.link(install.ENABLED[name], paths.UNITS / name)
+        self.files.link(install.BOOT_UNIT_LINKS[name], paths.UNITS / name)
 
     def reload(self) -> None:
         self.booted()
@@ -137,7 +139,7 @@ def run(
     program: Program = VENV,
     kill_after: int | None = None,
 ) -> list[str]:
-    """Make the changes of a plan, all or the first `kill_after`; return all their sentences."""
+    """Make the changes of a plan, all or the first `kill_after`; return all their messages."""
     changes = install.plan(node.host, spec, secrets, start=start, program=program)
     for change in changes[:kill_after]:
         change.apply(node.host)
@@ -166,19 +168,19 @@ def test_a_fresh_machine_gets_everything() -> None:
     assert (node.starts, node.reloads) == (1, 1)
 
 
-def test_the_installed_program_tells_what_was_changed_of_it() -> None:
+def test_the_installed_program_reports_its_changed_files() -> None:
     node = Node()
     run(node, SPEC, program=RELEASE)
     installed = replace(RELEASE, source=RELEASE.target)
-    assert install.repairs(node.host, installed) == ()
+    assert install.repair_changes(node.host, installed) == ()
     dns_unit = paths.UNITS / paths.DNS_UNIT
     node.files.texts[dns_unit] = ""
-    node.files.remove(install.ENABLED[paths.AGENT_UNIT])
-    assert [str(change) for change in install.repairs(node.host, installed)] == [
+    node.files.remove(install.BOOT_UNIT_LINKS[paths.AGENT_UNIT])
+    assert [str(change) for change in install.repair_changes(node.host, installed)] == [
         f"write {dns_unit}",
         f"enable {paths.AGENT_UNIT}",
     ]
-    assert install.repairs(node.host, VENV) == (), "it runs from elsewhere"
+    assert install.repair_changes(node.host, VENV) == (), "it runs from elsewhere"
 
 
 def test_shells_that_are_there_learn_the_verbs() -> None:
@@ -243,7 +245,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
                 "start nodeagent.service, or restart it if it runs",
                 "remove /run/nodeagent/install-pending",
             ],
-            id="a-release-in-the-place-of-a-venv",
+            id="a-release-in-place-of-a-venv",
         ),
         pytest.param(
             [{"spec": SPEC}],
@@ -279,14 +281,14 @@ def test_only_what_is_left_is_done(
 def test_consuls_unit_is_read_with_what_consul_needs(is_installed: bool) -> None:
     """A running Consul would lose the metadata service until its next start."""
     node = Node()
-    asking = SPEC + "\njoin: ['provider=aws tag_key=a tag_value=b']\n"
+    with_auto_join = SPEC + "\njoin: ['provider=aws tag_key=a tag_value=b']\n"
     if is_installed:
-        run(node, asking)
+        run(node, with_auto_join)
         node.files.remove(paths.CONSUL_DROP_IN)
         node.files.write(paths.UNITS / paths.CONSUL_UNIT, "an older one", 0o644)
-    sentences = run(node, None if is_installed else asking)
-    written = sentences.index(f"write {paths.CONSUL_DROP_IN}")
-    assert written < sentences.index("have systemd read its units again")
+    messages = run(node, None if is_installed else with_auto_join)
+    written = messages.index(f"write {paths.CONSUL_DROP_IN}")
+    assert written < messages.index("have systemd read its units again")
     assert run(node) == []
 
 
@@ -303,10 +305,10 @@ def kept(node: Node) -> set[str]:
 
 def test_an_image_is_made_without_a_service_manager() -> None:
     node = Node(is_booted=False)
-    sentences = run(node)
-    assert "enable nodeagent.service" in sentences
+    messages = run(node)
+    assert "enable nodeagent.service" in messages
     assert run(node) == []
-    assert not node.files.exists(PENDING)
+    assert not node.files.exists(PENDING_MARKER)
     node.is_booted = True
     assert run(node, SPEC)[-2:] == [
         "start nodeagent.service, or restart it if it runs",
@@ -392,7 +394,7 @@ class Installation:
     def install(
         self, spec: str | None = None, secrets: Secret | str | None = None, mode: int = 0o600
     ) -> list[str]:
-        """Write these texts to files, install from them, and return the changes' sentences."""
+        """Write these texts to files, install from them, and return the changes' messages."""
         sources: list[Path | None] = []
         for name, text in (("node.yaml", spec), ("secrets.json", secrets)):
             path = self.top / name
@@ -480,7 +482,7 @@ def test_secrets_that_are_not_there_are_missed(installation: Installation) -> No
 
 
 def test_nothing_says_whose_secrets_they_are(installation: Installation) -> None:
-    with pytest.raises(UsageError, match="--secrets needs --spec beside it: there is no /etc/node"):
+    with pytest.raises(UsageError, match="--secrets needs --spec as well: there is no /etc/node"):
         installation.install(None, SERVER)
     with pytest.raises(UsageError, match="`security: off`, so --secrets has no use"):
         installation.install(SPEC, SERVER)
@@ -575,7 +577,7 @@ def test_a_release_is_compiled_before_it_is_copied() -> None:
 
 
 class Compiled(Disk):
-    """Notes what is compiled."""
+    """Records what is compiled."""
 
     directories_compiled: tuple[Path, ...] = ()
 
@@ -686,13 +688,13 @@ def test_what_the_installed_program_needs_elsewhere_is_said(
         caplog.clear()
         install.install(node.host, None, program=program)
         records = [record for record in caplog.records if record.levelname == "WARNING"]
-        words = f"the installed nodeagent runs from {needs}, which has to stay where it is; "
-        assert [record.getMessage().startswith(words) for record in records] == (
+        expected = f"the installed nodeagent runs from {needs}, which has to stay where it is; "
+        assert [record.getMessage().startswith(expected) for record in records] == (
             [True] if needs else []
         )
 
 
-def test_neither_spec_nor_secrets_show_in_any_sentence() -> None:
+def test_neither_spec_nor_secrets_show_in_any_message() -> None:
     for change in install.plan(Node().host, SECURED, SERVER, start=True, program=VENV):
         assert "demo" not in f"{change} {change!r}"
         assert KEY not in f"{change} {change!r}"

@@ -173,7 +173,7 @@ def test_the_image_of_a_classic_swarm_is_baked_in() -> None:
 def locked_apt(directory: Path) -> Path:
     """Put an apt-get there whose lists are locked at first, and a sleep that takes no time."""
     directory.mkdir()
-    log = directory / "told"
+    log = directory / "calls"
     for name, text in {
         "apt-get": f'echo "$@" >> {log}; [ "$(grep -c update {log})" -gt 1 ]',
         **dict.fromkeys(("sleep", "dpkg", "systemctl"), "exit 0"),
@@ -210,7 +210,7 @@ def test_baking_again_changes_nothing() -> None:
     assert changes == []
 
 
-def test_what_a_human_must_mend_ends_the_baking(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_what_a_human_must_fix_ends_the_baking(machine: Machine, spec: Path, capfd: Out) -> None:
     spec.write_text(SPEC.replace("role: server\n", ""))
     machine.systemd.units[paths.ENGINE_UNIT] = Unit("not-found", "inactive")
     assert main(["bake", str(spec)]) == Exit.BLOCKED
@@ -222,7 +222,7 @@ def test_what_fails_is_tried_again_for_a_while(machine: Machine, spec: Path, cap
     machine.images.registry.clear()
     began = machine.clock.t
     assert main(["bake", str(spec)]) == Exit.WAITING
-    assert machine.clock.t - began > machine_image.BAKE_S
+    assert machine.clock.t - began > machine_image.BAKE_TIMEOUT_S
     assert "could not pull hashicorp/consul:2.1: 404" in capfd.readouterr().err
 
 
@@ -280,7 +280,7 @@ def test_a_program_that_cannot_do_its_work_spoils_nothing(machine: Machine, capf
     assert left(machine) == []
 
 
-def test_an_engine_elsewhere_is_looked_at_there(machine: Machine) -> None:
+def test_an_engine_with_another_data_root_is_inspected_there(machine: Machine) -> None:
     machine.files.write(paths.DAEMON_JSON, '{"data-root": "/srv/docker"}', 0o644)
     machine.files.write(Path("/srv/docker") / mode.SWARM_STATE, "{}", 0o600)
     assert "/srv/docker/swarm/docker-state.json" in left(machine)
@@ -314,12 +314,12 @@ def test_of_a_sealed_machine_there_is_nothing_to_say(machine: Machine, capfd: Ou
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_place_that_is_not_there_is_no_clean_image(capfd: Out) -> None:
+def test_a_missing_directory_is_no_clean_image(capfd: Out) -> None:
     assert main(["verify-image", "--root", "/none"]) == Exit.WAITING
     assert "could not look into /none" in capfd.readouterr().err
 
 
-def test_a_place_without_a_system_is_no_clean_image(machine: Machine, capfd: Out) -> None:
+def test_a_directory_without_a_system_is_no_clean_image(machine: Machine, capfd: Out) -> None:
     machine.files.texts, machine.files.links = {Path("/mnt/data/file"): ""}, {}
     machine.files.directories = set()
     assert main(["verify-image", "--root", "/mnt"]) == Exit.USAGE

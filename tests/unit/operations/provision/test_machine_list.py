@@ -59,7 +59,7 @@ def test_a_list_by_hand() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "servers", "words"),
+    ("text", "servers", "expected"),
     [
         pytest.param("", (), "the list of machines is empty", id="nothing"),
         pytest.param(
@@ -72,8 +72,8 @@ def test_a_list_by_hand() -> None:
         pytest.param("one a\n", ("two",), "the list has no two", id="not-in-the-list"),
     ],
 )
-def test_what_is_wrong_with_a_list(text: str, servers: tuple[str, ...], words: str) -> None:
-    with pytest.raises(UsageError, match=words):
+def test_what_is_wrong_with_a_list(text: str, servers: tuple[str, ...], expected: str) -> None:
+    with pytest.raises(UsageError, match=expected):
         machine_list.parse(text, servers)
 
 
@@ -105,8 +105,8 @@ def test_what_is_no_address(address: str) -> None:
         assert str(caught.value).isprintable()
 
 
-def test_the_look_at_a_machine_runs_with_nothing_but_python() -> None:
-    """On this one, whose loopback interface has its address everywhere."""
+def test_the_inspect_script_runs_with_nothing_but_python() -> None:
+    """On this one, whose loopback interface has the same address on every machine."""
 
     class MetadataService(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -116,24 +116,24 @@ def test_the_look_at_a_machine_runs_with_nothing_but_python() -> None:
 
     with http.server.HTTPServer(("127.0.0.1", 0), MetadataService) as service:
         threading.Thread(target=service.handle_request, daemon=True).start()
-        place = f"127.0.0.1:{service.server_port}"
-        assert machine_list.LOOK.count("169.254.169.254") == 1
+        location = f"127.0.0.1:{service.server_port}"
+        assert machine_list.INSPECT_SCRIPT.count("169.254.169.254") == 1
         done = subprocess.run(
             [sys.executable, "-I", "-"],
-            input=machine_list.LOOK.replace("169.254.169.254", place),
+            input=machine_list.INSPECT_SCRIPT.replace("169.254.169.254", location),
             capture_output=True,
             text=True,
             check=True,
             timeout=30,
         )
-    facts = machine_list.read_answer("here", done.stdout)
+    facts = machine_list.parse_facts("here", done.stdout)
     assert Interface("lo", "127.0.0.1/8") in facts.interfaces
     assert (facts.private_address, facts.python) == ("127.0.0.1", sys.version_info[:2])
     assert platform.release().startswith("{}.{}".format(*facts.linux))
-    assert f'"{paths.SPEC}"' in machine_list.LOOK
-    assert f'"{ports.NFT}"' in machine_list.LOOK
+    assert f'"{paths.SPEC}"' in machine_list.INSPECT_SCRIPT
+    assert f'"{ports.NFT}"' in machine_list.INSPECT_SCRIPT
     assert facts.hostname == socket.gethostname().partition(".")[0].lower()
-    assert f'"{paths.BAKED}"' in machine_list.LOOK
+    assert f'"{paths.BAKED}"' in machine_list.INSPECT_SCRIPT
     assert json.loads(done.stdout)["processor"] in ("x86_64", "aarch64")
 
 
@@ -146,7 +146,7 @@ GOOD = {
 @pytest.mark.parametrize(
     "answer",
     [
-        pytest.param("Welcome to your new machine!", id="a-greeting"),
+        pytest.param("Welcome to your new machine!", id="a-login-banner"),
         pytest.param("[" * 99_999, id="nested"),
         pytest.param("[]", id="a-list"),
         pytest.param(json.dumps({**GOOD, "python": ["3", "x"]}), id="no-version"),
@@ -160,7 +160,7 @@ GOOD = {
     ],
 )
 def test_an_unclear_answer_is_an_error(answer: str) -> None:
-    assert machine_list.read_answer("server1", json.dumps(GOOD)).python == (3, 12)
-    with pytest.raises(HostError, match="could not look at server1: unclear answer: ") as caught:
-        machine_list.read_answer("server1", answer)
+    assert machine_list.parse_facts("server1", json.dumps(GOOD)).python == (3, 12)
+    with pytest.raises(HostError, match="could not inspect server1: unclear answer: ") as caught:
+        machine_list.parse_facts("server1", answer)
     assert len(str(caught.value)) < 300

@@ -20,8 +20,14 @@ from nodeagent.converge.cycle import apply_change, run_cycle
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
-from nodeagent.operations.recover.lost_quorum import LONGEST_S, RULE, Request, recover, show
-from nodeagent.operations.recover.recovery_changes import SetAside, StandAlone, StopEngine
+from nodeagent.operations.recover.lost_quorum import (
+    TIMEOUT_S,
+    WHICH_SERVER_TO_RECOVER,
+    RecoveryRequest,
+    recover,
+    show_plan,
+)
+from nodeagent.operations.recover.recovery_changes import MakeOnlyVoter, MoveDataAway, StopEngine
 from nodeagent.steps.consul import acl
 from nodeagent.steps.consul.quorum import LOST_FOR_GOOD_S
 from nodeagent.steps.records import kv_keys, swarm_record
@@ -29,14 +35,14 @@ from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import assert_one_swarm
 from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, made_once, make_spec
 
-COLD = Path("/var/lib/nodeagent/cold/now")
-WHOSE = SWARM_STATE.with_name("whose")  # a file beside, to tell copies by
+COPIES = Path("/var/lib/nodeagent/cold/now")
+WHOSE = SWARM_STATE.with_name("whose")  # an extra file that identifies a copy
 MAX_ROUNDS = 12
 BOTH = ("server12", "server13")
 
 
 def cycles(*machines: Machine) -> list[str]:
-    """Have each agent make a round; return the sentences of those that are not ready."""
+    """Have each agent make a round; return the messages of those that are not ready."""
     results = [run_cycle(machine.spec, machine.host, STEPS, lambda _: None) for machine in machines]
     return [cycle.message for cycle in results if not cycle.is_ready]
 
@@ -70,12 +76,12 @@ def cluster(servers: int = 3, lost: tuple[str, ...] = BOTH, **changes: object) -
     return world
 
 
-def asked(*gone: str, rejoin: bool = False, to: Path = COLD) -> Request:
-    return Request(to, gone, rejoin)
+def asked(*gone: str, rejoin: bool = False, to: Path = COPIES) -> RecoveryRequest:
+    return RecoveryRequest(to, gone, rejoin)
 
 
 def run(
-    machine: Machine, request: Request, apply: Callable[[Change, Host], None] = apply_change
+    machine: Machine, request: RecoveryRequest, apply: Callable[[Change, Host], None] = apply_change
 ) -> list[str]:
     """Recover, as with `--yes`; return what is printed."""
     lines: list[str] = []
@@ -83,10 +89,10 @@ def run(
     return lines
 
 
-def shown(machine: Machine, request: Request) -> list[str]:
+def shown(machine: Machine, request: RecoveryRequest) -> list[str]:
     """Ask what would be done, as without `--yes`; return what is printed."""
     lines: list[str] = []
-    show(machine.spec, machine.host, request, lines.append)
+    show_plan(machine.spec, machine.host, request, lines.append)
     return lines
 
 
@@ -111,9 +117,9 @@ def assert_recovered(world: World) -> None:
     assert not {keys.server(name) for name in BOTH} & set(world.kv)
 
 
-def assert_kept(machine: Machine, cold: Path = COLD) -> None:
-    assert machine.files.exists(cold / "consul" / "raft" / "raft.db")
-    assert machine.files.texts[cold / "swarm" / WHOSE.name] == machine.name
+def assert_kept(machine: Machine, copies: Path = COPIES) -> None:
+    assert machine.files.exists(copies / "consul" / "raft" / "raft.db")
+    assert machine.files.texts[copies / "swarm" / WHOSE.name] == machine.name
 
 
 def test_one_of_three_survives_and_two_new_ones_come() -> None:
@@ -136,18 +142,18 @@ def test_one_of_three_survives_and_two_new_ones_come() -> None:
         "  server13 at 10.10.0.13: answers neither gossip nor connections\n"
         "Swarm: rpc error: code = Unknown desc = The swarm does not have a leader.",
         "stop nodeagent-consul.service: recover changes its data",
-        f"copy {paths.CONSUL_DATA} to {COLD}/consul",
+        f"copy {paths.CONSUL_DATA} to {COPIES}/consul",
         f"write {paths.CONSUL_DATA}/raft/peers.json: server11 alone",
         "start nodeagent-consul.service",
         "stop docker.service, and this machine's containers with it",
-        f"copy /var/lib/docker/swarm to {COLD}/swarm",
+        f"copy /var/lib/docker/swarm to {COPIES}/swarm",
         "start docker.service",
         "make this node the Swarm's only manager; services, networks and secrets stay",
         "demote server12, which is gone",
         "demote server13, which is gone",
         "take server12 and its tokens out of Consul",
         "take server13 and its tokens out of Consul",
-        f"done: Consul has a leader, and the Swarm has one; what was there before is in {COLD}",
+        f"done: Consul has a leader, and the Swarm has one; what was there before is in {COPIES}",
         "Next, on each other server that survived: sudo nodeagent recover --yes --rejoin",
         "Then boot new servers with the same user-data, until there are 3.",
     ]
@@ -169,7 +175,7 @@ def test_what_consul_forgets_by_itself_is_not_all() -> None:
 
     def apply(change: Change, host: Host) -> None:
         apply_change(change, host)
-        if isinstance(change, StandAlone):
+        if isinstance(change, MakeOnlyVoter):
             world.left_consul |= set(BOTH)
 
     lines = run(world.machines["server11"], asked(*BOTH), apply)
@@ -198,11 +204,11 @@ def test_killed_at_every_change_a_second_run_finishes(between: str) -> None:
             survivor.boot()
         elif between.endswith(".service"):
             survivor.systemd.restart(between)
-        run(survivor, asked(*BOTH, to=COLD.with_name("later")))
+        run(survivor, asked(*BOTH, to=COPIES.with_name("later")))
         assert_recovered(world)
-        kept = [COLD, COLD.with_name("later")]
-        assert any(survivor.files.exists(cold / "consul" / "raft" / "raft.db") for cold in kept)
-        assert any(survivor.files.exists(cold / "swarm" / "docker-state.json") for cold in kept)
+        kept = [COPIES, COPIES.with_name("later")]
+        assert any(survivor.files.exists(copies / "consul" / "raft" / "raft.db") for copies in kept)
+        assert any(survivor.files.exists(copies / "swarm" / "docker-state.json") for copies in kept)
     assert total == 12
 
 
@@ -215,7 +221,7 @@ def test_killed_at_every_change_the_command_that_is_shown_next_finishes() -> Non
             break
         except Killed:
             pass
-        later = COLD.with_name("later")
+        later = COPIES.with_name("later")
         for _ in range(3):
             last_line = shown(survivor, asked(to=later))[-1]
             if last_line.startswith("Nothing is left to do"):
@@ -276,8 +282,8 @@ def test_a_survivor_that_was_off_names_the_others_by(
     last_line = shown(survivor, asked())[-1]
     assert re.findall(r"--gone (\S+)", last_line) == [*names]
     for number in range(3):
-        run(survivor, asked(*re.findall(r"--gone (\S+)", last_line), to=COLD / str(number)))
-        last_line = shown(survivor, asked(to=COLD / "next"))[-1]
+        run(survivor, asked(*re.findall(r"--gone (\S+)", last_line), to=COPIES / str(number)))
+        last_line = shown(survivor, asked(to=COPIES / "next"))[-1]
         if last_line.startswith("Nothing is left to do"):
             break
     assert_recovered(world)
@@ -306,7 +312,7 @@ HEALTHY = "nothing is done: Consul has a leader, 10.10.0.11: its quorum is not l
 
 @pytest.mark.parametrize("is_shown", [True, False], ids=["shown", "done"])
 @pytest.mark.parametrize(
-    ("lost", "request_", "sentence"),
+    ("lost", "request_", "message"),
     [
         pytest.param((), asked(*BOTH), HEALTHY, id="healthy"),
         pytest.param((), asked(), HEALTHY, id="healthy-and-nobody-named"),
@@ -334,7 +340,7 @@ HEALTHY = "nothing is done: Consul has a leader, 10.10.0.11: its quorum is not l
     ],
 )  # fmt: skip
 def test_it_refuses(
-    lost: tuple[str, ...], request_: Request, sentence: str, is_shown: bool
+    lost: tuple[str, ...], request_: RecoveryRequest, message: str, is_shown: bool
 ) -> None:
     world = cluster(lost=lost)
     machine = world.machines["server11"]
@@ -342,7 +348,7 @@ def test_it_refuses(
     act = shown if is_shown else run
     with pytest.raises(RefusedError) as refused:
         act(machine, request_)
-    assert str(refused.value).startswith(sentence)
+    assert str(refused.value).startswith(message)
     assert refused.value.exit_code == 3
     assert machine.files.texts == before
     assert world.voters == voters
@@ -370,7 +376,7 @@ def test_a_leader_that_comes_after_all_is_waited_for() -> None:
     survivor.clock.on_wait = on_wait
     with pytest.raises(RefusedError, match="Consul has a leader"):
         run(survivor, asked(*BOTH))
-    assert not survivor.files.exists(COLD)
+    assert not survivor.files.exists(COPIES)
 
 
 def test_what_is_shown_changes_nothing_and_names_whom_it_takes_for_gone() -> None:
@@ -380,8 +386,8 @@ def test_what_is_shown_changes_nothing_and_names_whom_it_takes_for_gone() -> Non
     lines = shown(survivor, asked())
     assert survivor.files.texts == before
     assert world.voters == {"server11", *BOTH}
-    assert RULE in lines
-    assert f"  copy {paths.CONSUL_DATA} to {COLD}/consul" in lines
+    assert WHICH_SERVER_TO_RECOVER in lines
+    assert f"  copy {paths.CONSUL_DATA} to {COPIES}/consul" in lines
     assert "  make this node the Swarm's only manager; services, networks and secrets stay" in lines
     assert lines[-1] == (
         "Nothing is done yet: sudo nodeagent recover --yes --gone server12 --gone server13"
@@ -399,22 +405,22 @@ def test_the_agent_does_nothing_meanwhile() -> None:
     run(survivor, asked(*BOTH), apply)
 
 
-def test_consul_that_does_not_take_the_lead_ends_it_with_a_sentence() -> None:
+def test_consul_that_does_not_take_the_lead_ends_it_with_a_message() -> None:
     world = cluster()
     survivor = world.machines["server11"]
 
     def apply(change: Change, host: Host) -> None:
         apply_change(change, host)
-        if isinstance(change, StandAlone):
+        if isinstance(change, MakeOnlyVoter):
             survivor.files.remove(paths.CONSUL_DATA / "raft" / "peers.json")
 
     began = survivor.clock.t
     with pytest.raises(HostError, match="waiting for Consul to read its peers"):
         run(survivor, asked(*BOTH), apply)
-    assert survivor.clock.t - began < 1.5 * LONGEST_S
+    assert survivor.clock.t - began < 1.5 * TIMEOUT_S
 
 
-def test_what_keeps_consul_from_starting_is_told() -> None:
+def test_what_keeps_consul_from_starting_is_reported() -> None:
     survivor = cluster().machines["server11"]
     survivor.systemd.stop(paths.CONSUL_UNIT)
     survivor.files.free_space_bytes = 0
@@ -422,14 +428,14 @@ def test_what_keeps_consul_from_starting_is_told() -> None:
         run(survivor, asked(*BOTH))
 
 
-def test_how_the_servers_stand_is_said_also_when_the_first_look_fails(
+def test_the_servers_states_are_printed_even_if_the_first_observation_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     survivor = cluster().machines["server11"]
-    raft, looks = survivor.consul.raft, itertools.count()
+    raft, calls = survivor.consul.raft, itertools.count()
 
     def fail_once() -> Raft:
-        if next(looks) == 0:
+        if next(calls) == 0:
             raise HostError("ask", "Consul", "Connection reset by peer")
         return raft()
 
@@ -452,11 +458,11 @@ def test_two_of_five_survive_and_the_second_joins_again() -> None:
     second.engine.state, second.engine.swarm_id = "pending", ""
     lines = run(second, asked(rejoin=True))
     assert not second.files.exists(SWARM_STATE)
-    assert second.files.exists(COLD / "swarm" / "docker-state.json")
-    second.engine.state = "inactive"  # as it is without what was set aside
+    assert second.files.exists(COPIES / "swarm" / "docker-state.json")
+    second.engine.state = "inactive"  # as it is without what was moved away
     cycles(first, second)
     with pytest.raises(RefusedError, match="follows Consul's leader"):
-        run(second, asked(rejoin=True, to=COLD.with_name("later")))
+        run(second, asked(rejoin=True, to=COPIES.with_name("later")))
 
 
 def test_after_a_power_cut_of_all_the_second_survivor_joins_whenever_it_is_cut_again() -> None:
@@ -481,9 +487,9 @@ def test_after_a_power_cut_of_all_the_second_survivor_joins_whenever_it_is_cut_a
             second.engine.state = "pending" if is_in_swarm else "inactive"
             second.engine.swarm_id = ""
         with contextlib.suppress(RefusedError):  # where nothing was left to do
-            run(second, asked(rejoin=True, to=COLD.with_name("later")))
-        kept = [COLD, COLD.with_name("later")]
-        assert any(second.files.exists(cold / "swarm" / "docker-state.json") for cold in kept)
+            run(second, asked(rejoin=True, to=COPIES.with_name("later")))
+        kept = [COPIES, COPIES.with_name("later")]
+        assert any(second.files.exists(copies / "swarm" / "docker-state.json") for copies in kept)
         assert not second.files.exists(SWARM_STATE)
     assert total == 3
 
@@ -499,11 +505,11 @@ def test_a_survivor_whose_raft_the_new_leader_does_not_take_begins_anew(
 
     def apply(change: Change, host: Host) -> None:
         apply_change(change, host)
-        if isinstance(change, SetAside):
+        if isinstance(change, MoveDataAway):
             monkeypatch.undo()
 
     run(second, asked(rejoin=True), apply)
-    assert second.files.exists(COLD / "raft" / "raft.db")
+    assert second.files.exists(COPIES / "raft" / "raft.db")
     assert world.voters >= {first.name, second.name}
     cycles(second)
     config = json.loads(second.files.texts[paths.CONSUL_CONFIG])
@@ -520,7 +526,11 @@ def test_an_engine_that_waits_for_a_leader_and_does_not_answer_has_lost_its_swar
 
     def slow() -> EngineInfo | None:
         answer = info()
-        if answer is not None and answer.swarm.error and not survivor.files.exists(COLD / "swarm"):
+        if (
+            answer is not None
+            and answer.swarm.error
+            and not survivor.files.exists(COPIES / "swarm")
+        ):
             raise HostError("ask for the state of", "the Docker Engine", "Read timed out")
         return answer
 
@@ -534,7 +544,7 @@ def test_an_engine_that_waits_for_a_leader_and_does_not_answer_has_lost_its_swar
 def test_an_engine_that_takes_longer_to_stop_than_a_call_is_waited_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else it would be started again by the next look, without a copy of its Swarm."""
+    """Else it would be started again by the next round, without a copy of its Swarm."""
     survivor = cluster().machines["server11"]
     stop, calls = survivor.systemd.stop, itertools.count()
 
@@ -573,14 +583,14 @@ def test_a_classic_swarm_needs_its_consul_alone() -> None:
         machine.lose_power()
     lines = run(survivor, asked(*BOTH))
     assert not any("Swarm" in line or "docker.service" in line for line in lines)
-    assert survivor.files.exists(COLD / "consul")
-    assert not survivor.files.exists(COLD / "swarm")
+    assert survivor.files.exists(COPIES / "consul")
+    assert not survivor.files.exists(COPIES / "swarm")
     assert world.voters == {"server11"}
 
 
 def test_peers_are_written_as_consul_reads_them() -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
-    StandAlone(RaftPeer("an-id", "server11", "10.10.0.11")).apply(machine.host)
+    MakeOnlyVoter(RaftPeer("an-id", "server11", "10.10.0.11")).apply(machine.host)
     assert json.loads(machine.files.texts[paths.CONSUL_DATA / "raft" / "peers.json"]) == [
         {"id": "an-id", "address": "10.10.0.11:8300", "non_voter": False}
     ]
@@ -594,13 +604,13 @@ IS_DAMAGED = "Consul cannot read its database here: agent: Error starting agent:
 
 
 def damage_database(machine: Machine) -> Callable[[Change, Host], None]:
-    """Have Consul end at each start, until the changes that are returned set its raft aside."""
+    """Have Consul end at each start, until the changes that are returned move its raft away."""
     machine.systemd.stop(paths.CONSUL_UNIT)
     machine.systemd.failing_units[paths.CONSUL_UNIT] = (DAMAGE, "goroutine 1 [running]:")
 
     def apply(change: Change, host: Host) -> None:
         apply_change(change, host)
-        if isinstance(change, SetAside):
+        if isinstance(change, MoveDataAway):
             del machine.systemd.failing_units[paths.CONSUL_UNIT]
 
     return apply
@@ -617,7 +627,7 @@ def test_a_server_with_a_damaged_database_gets_it_from_the_others() -> None:
     assert lines[0].startswith(IS_DAMAGED)
     assert lines[-1] == "Nothing is done yet: sudo nodeagent recover --yes --rejoin"
     run(damaged, asked(rejoin=True), apply)
-    assert damaged.files.exists(COLD / "raft" / "raft.db")
+    assert damaged.files.exists(COPIES / "raft" / "raft.db")
     config = json.loads(damaged.files.texts[paths.CONSUL_CONFIG])
     assert "bootstrap_expect" not in config
     converge(world)
@@ -633,6 +643,6 @@ def test_the_only_server_with_a_damaged_database_begins_anew() -> None:
     assert shown(survivor, asked())[-1] == "Nothing is done yet: sudo nodeagent recover --yes"
     lines = run(survivor, asked(), apply)
     assert lines[-1] == f"Next, on each worker that is not ready: sudo rm {paths.NODE_TOKEN}"
-    assert survivor.files.exists(COLD / "raft" / "raft.db")
+    assert survivor.files.exists(COPIES / "raft" / "raft.db")
     assert "bootstrap_expect" in survivor.files.texts[paths.CONSUL_CONFIG]
     assert the_swarm(world).id == swarm
