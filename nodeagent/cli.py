@@ -1,15 +1,15 @@
-"""The command line: from a verb that was typed to its exit code.
+"""The entry point: parses the command line, runs the verb, and returns its exit code.
 
 Each verb is a file in `commands/` with a function `add_to(verbs)`, which adds the verb's parser and
-tells it which function to run. That function returns the exit code, or raises one of the errors in
+sets the function to run. That function returns the exit code, or raises one of the errors in
 `errors.py`, each of which has a code of its own.
 
-The program has to start fast, for scripts call `status` again and again. So only the module of the
-verb that was typed is imported, and modules in `commands/` import what is heavy in the function
+The program has to start fast, because scripts call `status` again and again. So only the module of
+the verb that was typed is imported, and modules in `commands/` import what is heavy in the function
 that needs it, never at their top.
 
 To add a verb: write its file in `commands/` and name it in `commands/verbs.py`. Then run `make
-reference`, which writes docs/commands.md, and `make golden`, for tests compare the help texts.
+reference`, which writes docs/commands.md, and `make golden`, because tests compare the help texts.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ log = logging.getLogger("nodeagent")
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one verb and return its exit code; `argv` has no program name in front.
 
-    A reader that goes away, as in `nodeagent status | head -1`, is no error. A full disk behind
-    standard output is one, with a sentence. Whatever else gets out of here is a bug, and Python
-    ends with its traceback and exit code 1.
+    A reader that goes away, as in `nodeagent status | head -1`, is not an error. A full disk at
+    standard output is reported as one. Any other exception is a bug, and Python ends with its
+    traceback and exit code 1.
     """
-    words = sys.argv[1:] if argv is None else argv
+    argv = sys.argv[1:] if argv is None else argv
     standard_streams.prepare()
     try:
         try:
-            return _run(words)
+            return _run(argv)
         finally:
             sys.stdout.flush()  # at its own exit, Python would report an error here in its own way
     except BrokenPipeError:
@@ -74,11 +74,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return failure.exit_code
 
 
-def _run(words: Sequence[str]) -> int:
+def _run(argv: Sequence[str]) -> int:
     """Parse the command line, set up the log and call the verb's function."""
-    words = _with_current_verb(words)
-    parser = make_parser(words)
-    arguments = parser.parse_args(words)
+    argv = _with_current_verb(argv)
+    parser = make_parser(argv)
+    arguments = parser.parse_args(argv)
     _set_up_log(arguments.verb, is_verbose=arguments.verbose)
     try:
         return int(arguments.run(arguments))
@@ -128,8 +128,8 @@ class _JournalFormatter(logging.Formatter):
         return f"<{priority}>{super().format(record)}"
 
 
-def make_parser(words: Sequence[str] | None = None) -> argparse.ArgumentParser:
-    """Return the parser of the whole command line; with `words`, of as much as these need."""
+def make_parser(argv: Sequence[str] | None = None) -> argparse.ArgumentParser:
+    """Return the parser of the whole command line; with `argv`, only the part that it needs."""
     # The column is set so that help looks the same with every version of Python.
     help_format = partial(argparse.RawDescriptionHelpFormatter, max_help_position=18)
     parser = Parser(
@@ -143,7 +143,7 @@ def make_parser(words: Sequence[str] | None = None) -> argparse.ArgumentParser:
     parser.add_argument("-v", "--verbose", action="store_true", help="log more")
     verbs = parser.add_subparsers(title="verbs", dest="verb", required=True, metavar="VERB")
 
-    loaded_names, listed_names = _needed_verbs(words)
+    loaded_names, listed_names = _needed_verbs(argv)
     loaded_modules = {VERBS[name].module for name in loaded_names}
     for name in listed_names:
         verb = VERBS[name]
@@ -156,22 +156,22 @@ def make_parser(words: Sequence[str] | None = None) -> argparse.ArgumentParser:
     return parser
 
 
-def _with_current_verb(words: Sequence[str]) -> Sequence[str]:
-    """Replace a verb's former name, which is the first word that is no option, by today's."""
-    for position, word in enumerate(words):
+def _with_current_verb(argv: Sequence[str]) -> Sequence[str]:
+    """Replace a former name of the verb, which is the first non-option, with its current name."""
+    for position, word in enumerate(argv):
         if not word.startswith("-"):
-            return [*words[:position], FORMER_NAMES.get(word, word), *words[position + 1 :]]
-    return words
+            return [*argv[:position], FORMER_NAMES.get(word, word), *argv[position + 1 :]]
+    return argv
 
 
-def _needed_verbs(words: Sequence[str] | None) -> tuple[Collection[str], Collection[str]]:
-    """Return the verbs that a command line needs with their options, and all that it needs.
+def _needed_verbs(argv: Sequence[str] | None) -> tuple[Collection[str], Collection[str]]:
+    """Return the verbs whose options must be loaded, and the verbs that must be listed.
 
-    One that begins with a verb needs that alone. For any other, argparse lists all verbs, in its
-    help or its error message.
+    A command line that begins with a verb needs only that one. For any other, argparse lists all
+    verbs in its help or its error message.
     """
-    if words is None:
+    if argv is None:
         return VERBS, VERBS
-    typed_names = [word for word in words if word in VERBS][:1]
-    first_words = [word for word in words if word not in ("-v", "--verbose")][:1]
+    typed_names = [word for word in argv if word in VERBS][:1]
+    first_words = [word for word in argv if word not in ("-v", "--verbose")][:1]
     return typed_names, typed_names if first_words == typed_names else VERBS

@@ -1,4 +1,4 @@
-"""The verb `adopt`: a Swarm that runs becomes a cluster.
+"""The verb `adopt`: turn a running Swarm into a cluster.
 
 With a name and machines it works over SSH, as `bootstrap` does; without, on this machine alone.
 """
@@ -13,9 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.bootstrap import check_name, make_bootstrap, read_list, running_file
+from nodeagent.commands.bootstrap import (
+    check_cluster_name,
+    make_bootstrap,
+    read_machine_list,
+    running_release_file,
+)
 from nodeagent.commands.common import make_loop, need_root
-from nodeagent.commands.drain import drainer_of, say
+from nodeagent.commands.drain import make_drain_client, say
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -23,7 +28,7 @@ if TYPE_CHECKING:
     from nodeagent.operations.adoption.on_node import Autolock
     from nodeagent.operations.provision.machine_list import Target
 
-READY_S = 900.0  # for a node to restart its Engine in its turn, and to be ready
+READY_TIMEOUT_S = 900.0  # for a node to get the restart lock, restart its Engine and be ready
 
 
 def add_to(verbs: Any) -> None:
@@ -33,13 +38,13 @@ def add_to(verbs: Any) -> None:
     about = "where to log in to a manager, as ADDRESS or USER@ADDRESS; or a list as for bootstrap"
     parser.add_argument("machines", nargs="?", metavar="MANAGER", help=about)
     actions = parser.add_mutually_exclusive_group()
-    about = "say what is found and what would be done; change nothing"
+    about = "show what is found and what would be done; change nothing"
     actions.add_argument("--plan", action="store_true", help=about)
-    about = "give adopted nodes all that their spec says: each is drained, and its Engine restarted"
+    about = "apply the whole spec to adopted nodes: each is drained, and its Engine restarted"
     actions.add_argument("--options", action="store_true", help=about)
-    about = "on a node: take that back, in the same way"
+    about = "on a node: revert --options, with the same drain and restart"
     actions.add_argument("--as-found", action="store_true", help=about)
-    about = "with NAME: remove nodeagent from all nodes; the Swarm runs on"
+    about = "with NAME: remove nodeagent from all nodes; the Swarm keeps running"
     actions.add_argument("--back", action="store_true", help=about)
     about = "the file of a release for these machines; default: the one that runs here"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
@@ -53,57 +58,58 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.name is not None:
         if arguments.machines is None or arguments.spec_file or arguments.as_found:
             raise UsageError("over SSH, it is: nodeagent adopt NAME MANAGER [--plan]")
-        return _over_ssh(arguments)
+        return _run_over_ssh(arguments)
     if arguments.options or arguments.as_found:
         need_root("adopt")
         from nodeagent.machine.adapters.local_host import local_host
         from nodeagent.operations.adoption.on_node import Autolock
 
-        _switch(Autolock.of(local_host()), is_as_found=arguments.as_found)
+        _switch_options(Autolock.with_unlock_key(local_host()), is_as_found=arguments.as_found)
         return Exit.OK
     if arguments.spec_file is None or arguments.back:
         raise UsageError("name a cluster and a manager; or, for this machine, --spec node.yaml")
-    return _this_machine(arguments)
+    return _adopt_this_machine(arguments)
 
 
-def _over_ssh(arguments: argparse.Namespace) -> int:
+def _run_over_ssh(arguments: argparse.Namespace) -> int:
     from nodeagent.operations.adoption.over_ssh import Adopter
     from nodeagent.operations.provision import cluster_files
 
-    check_name(arguments.name)
-    given = _given(arguments.machines)
+    check_cluster_name(arguments.name)
+    targets = _parse_targets(arguments.machines)
     directory = Path(arguments.name)
-    adopter = Adopter(make_bootstrap(directory), arguments.name, _tell)
+    adopter = Adopter(make_bootstrap(directory), arguments.name, _print_paragraph)
     if arguments.options:
-        adopter.give_options(adopter.survey(given))
+        adopter.apply_options(adopter.survey(targets))
         say("All adopted nodes have what their spec says.")
     elif arguments.back:
-        adopter.give_back(adopter.survey(given))
+        adopter.undo_adoption(adopter.survey(targets))
         say("nodeagent is removed, and the Swarm runs on.")
     else:
-        program = arguments.program or running_file()
-        written = adopter.adopt(adopter.survey(given), program, is_plan=arguments.plan)
+        program = arguments.program or running_release_file()
+        written = adopter.adopt(adopter.survey(targets), program, is_plan=arguments.plan)
         if not written:
             say("Nothing was changed. To do it, leave out --plan.")
             return Exit.OK
         say(f"The nodes are ready. User-data for more: {' and '.join(map(str, written))}")
-        say(f"Keep {directory / cluster_files.SECRETS} safe: it is the cluster's key.")
+        say(f"Keep {directory / cluster_files.SECRETS_FILE_NAME} safe: it is the cluster's key.")
     return Exit.OK
 
 
-def _given(machines_or_login: str) -> tuple[Target, ...]:
+def _parse_targets(machines_or_login: str) -> tuple[Target, ...]:
+    """Return the machines in a list file, or the one manager that a login names."""
     from nodeagent.operations.provision import machine_list
 
     if machines_or_login == "-" or Path(machines_or_login).exists():
-        return machine_list.parse_lines(read_list(Path(machines_or_login)))
+        return machine_list.parse_lines(read_machine_list(Path(machines_or_login)))
     if not machine_list.LOGIN.fullmatch(machines_or_login):
         raise UsageError(f"{machines_or_login!r} is neither a file nor an address to log in")
     address = machines_or_login.rpartition("@")[2]
     return (machine_list.Target(address, machines_or_login, address, "server"),)
 
 
-def _tell(paragraph: str) -> None:
-    """Print it as wide as the terminal is; what is indented goes on further in."""
+def _print_paragraph(paragraph: str) -> None:
+    """Print a paragraph wrapped to the terminal; an indented one gets a hanging indent."""
     import textwrap
 
     from nodeagent.agent.status import columns
@@ -112,7 +118,7 @@ def _tell(paragraph: str) -> None:
     say(textwrap.fill(paragraph, columns(), subsequent_indent=indent, break_on_hyphens=False))
 
 
-def _this_machine(arguments: argparse.Namespace) -> int:
+def _adopt_this_machine(arguments: argparse.Namespace) -> int:
     """Record the adoption, and install: the agent does the rest."""
     need_root("adopt")
     os.umask(0o022)  # as `install`
@@ -124,9 +130,9 @@ def _this_machine(arguments: argparse.Namespace) -> int:
     host = local_host()
     node = spec.load(arguments.spec_file, spec.Spec)
     adoption = on_node.adoption_of(node, host)
-    _tell(
+    _print_paragraph(
         f"This machine becomes a {node.role} of cluster {node.cluster} at {adoption.address}, and "
-        "gets nodeagent and a Consul. Its Engine, with its options and its place in the Swarm, "
+        "gets nodeagent and a Consul. Its Engine, with its options and its role in the Swarm, "
         "stays as it is until `nodeagent adopt --options`."
     )
     if not arguments.plan:
@@ -136,34 +142,35 @@ def _this_machine(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def _switch(lock: Autolock, *, is_as_found: bool) -> None:
+def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
+    """Switch this node to its spec's options or back, and unlock its Engine after the restart."""
     from nodeagent.agent import status
     from nodeagent.converge import pause
     from nodeagent.operations.adoption import on_node
 
-    def is_over(cycle: Cycle) -> bool:
+    def is_finished(cycle: Cycle) -> bool:
         is_locked = any(result.code == "swarm-locked" for result in cycle.results)
-        was_locked = is_locked and bool(lock.key.reveal())
-        lock.unlock()
+        was_locked = is_locked and bool(autolock.key.reveal())
+        autolock.unlock()
         return cycle.is_ready or (cycle.is_blocked and not was_locked)
 
     def converge() -> Cycle:
         arguments = argparse.Namespace(spec=paths.SPEC, verb="adopt")
-        return make_loop(arguments, status.Lines(sys.stdout)).run(is_over, READY_S)
+        return make_loop(arguments, status.Lines(sys.stdout)).run(is_finished, READY_TIMEOUT_S)
 
-    pause.refuse_if_paused(lock.host.files)
-    on_node.switch(drainer_of(), converge, say, is_as_found=is_as_found)
+    pause.refuse_if_paused(autolock.host.files)
+    on_node.switch(make_drain_client(), converge, say, is_as_found=is_as_found)
 
 
-def let_go(lock: Autolock) -> None:
-    """Prepare an adopted node for `reset`: drained while its options go, if that can be."""
+def prepare_for_reset(autolock: Autolock) -> None:
+    """Prepare an adopted node for `reset`: if possible, drain it and revert its options first."""
     from nodeagent.operations.adoption import on_node
     from nodeagent.steps.node.adoption import Adoption
 
-    if not lock.host.files.exists(paths.SPEC):
+    if not autolock.host.files.exists(paths.SPEC):
         return
-    drainer = drainer_of()
-    adoption = Adoption.read(lock.host.files)
+    drainer = make_drain_client()
+    adoption = Adoption.read(autolock.host.files)
     if adoption is not None and not adoption.is_as_found and on_node.can_be_drained(drainer):
-        _switch(lock, is_as_found=True)
-    on_node.release(drainer.spec, lock.host)
+        _switch_options(autolock, is_as_found=True)
+    on_node.release(drainer.spec, autolock.host)

@@ -1,7 +1,7 @@
 """The verb `apply`: bring this node in line with its spec once, with progress on the terminal.
 
-It runs the agent's own loop, and ends where the agent would go on: when the node is ready or
-blocked, or after `--timeout`. The agent may run beside it, for rounds take turns by a lock.
+It runs the agent's own loop, but stops when the node is ready or blocked, or after `--timeout`. The
+agent may run at the same time, because a lock allows only one round at a time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the verbs' command lines have in common: the parser, an option, a type."""
+"""What the verbs' command lines share: the parser class, `--spec`, and the type for seconds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Run = Callable[[argparse.Namespace], int]  # runs a verb and returns its exit co
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that answers a mistyped word with the one that was probably meant.
+    """A parser that answers a mistyped word with the closest valid one.
 
     argparse would list all that are allowed there. As with argparse, a mistake ends the program
     with exit code 2.
@@ -41,8 +41,8 @@ def add_verb(
     """Add a verb to what `add_subparsers` returned, and return its parser, for its options.
 
     `run` gets the parsed arguments and returns the exit code; None for a verb that has verbs of its
-    own. `example` stands at the end of the verb's help, and is a command that works. `about` is for
-    the verbs of a verb; commands/verbs.py has the others.
+    own. `example` is shown at the end of the verb's help, and is a command that works. `about`
+    describes a sub-verb; commands/verbs.py has the descriptions of the top-level verbs.
     """
     about = about or VERBS[name].about
     parser: argparse.ArgumentParser = verbs.add_parser(

@@ -1,7 +1,7 @@
-"""The verb `bootstrap`: machines that are there become a cluster, over SSH.
+"""The verb `bootstrap`: turn existing machines into a cluster, over SSH.
 
-It runs on the owner's computer and needs no root there. Its lines tell how far it has come; the
-work is done in `operations/provision/bootstrap.py`.
+It runs on the owner's computer and needs no root there. It prints its progress; the work is done in
+`operations/provision/bootstrap.py`.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ def add_to(verbs: Any) -> None:
         help="a line for each: its name, the address to log in as root (or USER@ADDRESS), and, if "
         "that is another one, its address in the cluster's network; - for stdin",
     )
-    about = "which are to be servers; default: server1, server2 and so on"
+    about = "the machines that become servers; default: server1, server2 and so on"
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
     about = "the file of a release for a new cluster; default: the one that runs here"
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
-    about = "go on without a firewall between here and the cluster"
+    about = "continue without a firewall between here and the cluster"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
-    about = "bring the cluster back from this backup, which NAME/secrets.json opens"
+    about = "restore the cluster from this backup, which NAME/secrets.json decrypts"
     parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
 
 
@@ -52,36 +52,37 @@ def run(arguments: argparse.Namespace) -> int:
     `Bootstrap.run` raises.
     """
     from nodeagent.operations.provision import cluster_files, machine_list
-    from nodeagent.operations.provision.bootstrap import Order
+    from nodeagent.operations.provision.bootstrap import BootstrapRequest
 
-    check_name(arguments.name)
-    text = read_list(arguments.machines)
+    check_cluster_name(arguments.name)
+    text = read_machine_list(arguments.machines)
     servers = [name for name in arguments.servers.split(",") if name]
     targets = machine_list.parse(text, servers)
-    program = arguments.program or running_file()
+    program = arguments.program or running_release_file()
     source = None
     if arguments.restore is not None:
-        secrets_file = Path(arguments.name, cluster_files.SECRETS)
+        secrets_file = Path(arguments.name, cluster_files.SECRETS_FILE_NAME)
         source = open_source(arguments.restore, arguments.name, secrets_file)
-    order = Order(arguments.name, targets, program, arguments.may_be_open, source)
-    written_files = make_bootstrap(order.directory).run(order)
+    request = BootstrapRequest(arguments.name, targets, program, arguments.may_be_open, source)
+    written_files = make_bootstrap(request.directory).run(request)
     user_data = " and ".join(str(file) for file in written_files)
+    key_file = request.directory / cluster_files.SECRETS_FILE_NAME
     print(
         f"All {len(targets)} nodes are ready. User-data for more: {user_data}"
-        f"\nKeep {order.directory / cluster_files.SECRETS} safe: it is the cluster's key."
+        f"\nKeep {key_file} safe: it is the cluster's key."
     )
     return Exit.OK
 
 
-def check_name(name: str) -> None:
+def check_cluster_name(name: str) -> None:
     """Raise UsageError unless a cluster can have this name."""
     from nodeagent.spec.value_types import NAME
 
-    if NAME.fault(name) is not None:
+    if NAME.error_hint(name) is not None:
         raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
 
 
-def read_list(file: Path) -> str:
+def read_machine_list(file: Path) -> str:
     """Return the text of a list of machines; raises UsageError."""
     from nodeagent.machine.adapters.input_file import decode, name_of, read
 
@@ -92,7 +93,7 @@ def read_list(file: Path) -> str:
 
 
 def make_bootstrap(directory: Path) -> Bootstrap:
-    """Return what reaches machines from here, and make the cluster's directory for their keys."""
+    """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.http_download import WebFetcher
@@ -117,7 +118,7 @@ def make_bootstrap(directory: Path) -> Bootstrap:
     )
 
 
-def running_file() -> Path:
+def running_release_file() -> Path:
     """Return the file of a release that runs here; raises UsageError for any other installation."""
     from nodeagent.operations.provision.install import running_program
 

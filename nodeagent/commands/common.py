@@ -1,4 +1,4 @@
-"""What the verbs have in common that change this node: root, the agent's loop, the exit code."""
+"""What the verbs that change this node share: the root check, the agent's loop, the exit code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def need_root(verb: str) -> None:
-    """Raise NotRootError, with the command that works, for anybody else."""
+    """Raise NotRootError, with the `sudo` command to use, unless this process is root."""
     if os.geteuid() != 0:
         raise NotRootError(f"{verb} needs root: sudo nodeagent {verb}")
 
@@ -32,7 +32,7 @@ def need_spec_file(arguments: argparse.Namespace) -> None:
     from nodeagent.machine.adapters.input_file import STANDARD_INPUT
 
     if arguments.spec == STANDARD_INPUT:
-        raise UsageError("--spec needs a file here, for every round reads it again")
+        raise UsageError("--spec needs a file here, because every round reads it again")
 
 
 def make_loop(
@@ -42,9 +42,9 @@ def make_loop(
 ) -> main_loop.Loop:
     """Return the agent's loop on this machine, ready to run.
 
-    Without `steps` it has those of a node, and takes up a new role or host name before them.
-    `listener` is called with each news of the status. The status file is the running agent's, so
-    only the verb `run` writes it.
+    Without `steps` it has those of a node, and first handles a change of role or host name.
+    `listener` is called whenever the status changes. The status file belongs to the running agent,
+    so only the verb `run` writes it.
     """
     from nodeagent.agent import main_loop, status
     from nodeagent.agent.step_order import STEPS
@@ -69,8 +69,8 @@ def make_loop(
     return loop
 
 
-def steps_now(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
-    """Return a node's steps; or, where the spec gives it another role, the one that comes first."""
+def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
+    """Return a node's steps, or only the step `role` while a change of role is pending."""
     from nodeagent.agent.step_order import STEPS
     from nodeagent.operations.leave import leave_cluster
     from nodeagent.steps.node.identity import recorded_role
@@ -82,29 +82,30 @@ def steps_now(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     return STEPS
 
 
-def ask_steps(tell: Tell) -> None:
-    """Tell how each step stands now, and change nothing; raises SpecError if the spec is wrong.
+def ask_steps(report: Tell) -> None:
+    """Report each step's present state, and change nothing; raises SpecError for an invalid spec.
 
-    The running agent is asked, which is quicker. Where it does not tell all, this process looks.
+    The running agent is queried first, which is quicker. If its answer is incomplete, this process
+    observes the steps itself.
     """
     from nodeagent.machine.adapters import steps_socket
 
-    told: set[str] = set()
+    reported: set[str] = set()
 
-    def tell_once(row: JsonObject) -> None:
-        if row["name"] not in told:
-            told.add(row["name"])
-            tell(row)
+    def report_once(step: JsonObject) -> None:
+        if step["name"] not in reported:
+            reported.add(step["name"])
+            report(step)
 
-    if not steps_socket.ask(paths.STEPS_SOCKET, tell_once):
-        look_at_steps(tell_once)
+    if not steps_socket.ask(paths.STEPS_SOCKET, report_once):
+        look_at_steps(report_once)
 
 
-def look_at_steps(tell: Tell) -> None:
-    """Do the same in this process, which can be the agent's.
+def look_at_steps(report: Tell) -> None:
+    """Observe each step in this process, which may be the agent's, and report its state.
 
-    The first is `install`, which is no step of the agent's: it says whether the files that this
-    verb has written are still the same.
+    The first result may be for `install`, which is not one of the agent's steps: it reports that
+    files which that verb wrote have been changed.
     """
     from nodeagent.converge.changes import EnableUnit
     from nodeagent.converge.cycle import StepResult, run_cycle
@@ -114,15 +115,17 @@ def look_at_steps(tell: Tell) -> None:
     from nodeagent.steps.node import node_spec
 
     def progress(result: StepResult) -> None:
-        tell(result.as_json())
+        report(result.as_json())
 
     host = without_sd_notify(local_host())
-    # The check unit.agent says more of an agent that is not enabled.
-    changes = [change for change in install.repairs(host) if change != EnableUnit(paths.AGENT_UNIT)]
+    # The check unit.agent gives more detail on an agent that is not enabled.
+    changes = [
+        change for change in install.repair_changes(host) if change != EnableUnit(paths.AGENT_UNIT)
+    ]
     if changes:
         progress(StepResult("install", "due", str(changes[0]), "nodeagent install"))
     spec = node_spec.load(host, may_ask_provider=False)
-    run_cycle(spec, host, steps_now(spec, host), progress, paused="diagnose is looking")
+    run_cycle(spec, host, current_steps(spec, host), progress, paused="diagnose is looking")
 
 
 def is_final(cycle: Cycle) -> bool:
@@ -133,7 +136,8 @@ def is_final(cycle: Cycle) -> bool:
 def exit_code(cycle: Cycle) -> Exit:
     """Return how a verb ends after its last cycle.
 
-    A failure counts as a wait, for it may pass: only what needs an operator is BLOCKED.
+    A failure counts as waiting, because it may be transient: only what needs an operator is
+    BLOCKED.
     """
     if cycle.is_ready:
         return Exit.OK

@@ -1,4 +1,4 @@
-"""The verb `drain`: a node's tasks move to others without a gap, or it gets tasks again."""
+"""The verb `drain`: move a node's tasks to others without downtime, or end its drain."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ def add_to(verbs: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when it is drained or back, 3 when a service would be worse for it, 6 when late.
+    """Return 0 when the drain is done or ended, 3 if it would harm a service, and 6 on a timeout.
 
-    Raises RefusedError where nobody can drain this node.
+    Raises RefusedError if no server can drain this node.
     """
     need_root("drain")
     from nodeagent.steps.records import drain_records
 
     if arguments.timeout > drain_records.LONGEST_MOVE_S:
         raise RefusedError(f"--timeout is {drain_records.LONGEST_MOVE_S} at most")
-    drainer = drainer_of(arguments.node)
-    _check(drainer)
+    drainer = make_drain_client(arguments.node)
+    _check_can_drain(drainer)
     if arguments.back:
-        return _bring_back(drainer)
+        return _end_drain(drainer)
     request = drainer.ask(drain_records.ASKED, int(arguments.timeout), is_forced=arguments.force)
     answer = drainer.follow(request, say)
     node = drainer.node
@@ -64,8 +64,8 @@ def run(arguments: argparse.Namespace) -> int:
     return Exit.WAITING
 
 
-def drainer_of(node: str | None = None) -> Drainer:
-    """Return what speaks for a node, or for this one."""
+def make_drain_client(node: str | None = None) -> Drainer:
+    """Return the drain client for a node; by default, for this one."""
     from nodeagent.features.drain.drain_client import Drainer
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.model import short_name
@@ -76,8 +76,8 @@ def drainer_of(node: str | None = None) -> Drainer:
     return Drainer(spec.load(paths.SPEC, spec.Spec), host, name)
 
 
-def _check(drainer: Drainer) -> None:
-    """Raise RefusedError unless a server would answer."""
+def _check_can_drain(drainer: Drainer) -> None:
+    """Raise RefusedError unless a server would act on a drain request for this node."""
     from nodeagent.converge import pause
 
     node, host = drainer.node, drainer.host
@@ -92,7 +92,7 @@ def _check(drainer: Drainer) -> None:
         raise RefusedError(f"no node {node} runs in this cluster: see nodeagent status --cluster")
 
 
-def _bring_back(drainer: Drainer) -> int:
+def _end_drain(drainer: Drainer) -> int:
     node = drainer.node
     if drainer.request() is None:
         say(f"nobody has asked nodeagent to drain {node}; if Docker was asked, on a server:")
@@ -106,5 +106,5 @@ def _bring_back(drainer: Drainer) -> int:
     return Exit.OK
 
 
-def say(sentence: str) -> None:
-    print(sentence, flush=True)
+def say(message: str) -> None:
+    print(message, flush=True)

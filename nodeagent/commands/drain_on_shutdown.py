@@ -1,4 +1,4 @@
-"""The verb `going-down`, which systemd runs when the machine does (features/drain/on_shutdown.py)."""
+"""The verb `going-down`, which systemd runs at shutdown (features/drain/on_shutdown.py)."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any, NoReturn
 
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import need_root
-from nodeagent.commands.drain import drainer_of, say
+from nodeagent.commands.drain import make_drain_client, say
 from nodeagent.errors import Exit
 
-SHORTEST_S = 2.0  # to tell the servers, however near a provider's deadline is
-LONGEST_S = 3600.0  # systemd ends the wait sooner
+MIN_WAIT_S = 2.0  # to notify the servers, however near a provider's deadline is
+MAX_WAIT_S = 3600.0  # systemd ends the wait sooner
 
 
 def add_to(verbs: Any) -> None:
@@ -22,20 +22,22 @@ def add_to(verbs: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when the tasks have moved, or the machine can wait for that no longer."""
+    """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
     need_root("going-down")
     from nodeagent.features.drain import drain_client
     from nodeagent.machine.adapters.termination_notices import Notices
     from nodeagent.steps.records import drain_records
 
-    drainer = drainer_of()
-    # The agent may not know yet: Google's notice comes together with the shutdown.
-    notice = Notices().ask_at_shutdown(with_azure=drainer.spec.is_disposable)
-    if notice.reason:
-        say(f"the provider takes this machine away: {notice.reason}")
-        _exit_after(notice.deadline - drainer.host.clock.now() - drain_client.STOP_CONTAINERS_S)
-    why = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
-    request = drain_client.announce(drainer, why, notice.deadline)
+    drainer = make_drain_client()
+    # The agent may not know yet: Google's termination notice comes together with the shutdown.
+    termination = Notices().ask_at_shutdown(with_azure=drainer.spec.is_disposable)
+    if termination.reason:
+        say(f"the provider takes this machine away: {termination.reason}")
+        _exit_after(
+            termination.deadline - drainer.host.clock.now() - drain_client.STOP_CONTAINERS_S
+        )
+    reason = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
+    request = drain_client.announce(drainer, reason, termination.deadline)
     if request is not None:
         say(drainer.follow(request, say).message)
     return Exit.OK
@@ -49,4 +51,4 @@ def _exit_after(seconds: float) -> None:
         sys.exit(Exit.OK)
 
     signal.signal(signal.SIGALRM, exit_)
-    signal.setitimer(signal.ITIMER_REAL, max(min(seconds, LONGEST_S), SHORTEST_S))
+    signal.setitimer(signal.ITIMER_REAL, max(min(seconds, MAX_WAIT_S), MIN_WAIT_S))

@@ -1,8 +1,9 @@
 """The verbs for images: `bake`, `seal` and `verify-image`.
 
-A machine becomes an image in that order: `bake` puts in what all nodes of a cluster share, `seal`
-takes out what must be one machine's own, and `verify-image` looks whether any of that is left, also
-in an image that was made without the other two. The work is done in `operations/provision/machine_image.py`.
+A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
+removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
+in an image that was made without the other two. The work is done in
+`operations/provision/machine_image.py`.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def run_bake(arguments: argparse.Namespace) -> int:
 
 
 def run_seal(arguments: argparse.Namespace) -> int:
-    """Return 0 when nothing is left of this machine's own.
+    """Return 0 when nothing specific to this machine is left.
 
     Raises RefusedError where a node or the last copy of a key would be lost, unless `--force`.
     """

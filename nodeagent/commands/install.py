@@ -1,7 +1,7 @@
 """The verb `install`: put the program, its systemd units and a spec in place.
 
-User-data of new machines ends in this verb, and so does an upgrade: what is right already is left
-as it is. The work is done in `operations/provision/install.py`.
+The user-data of new machines runs this verb, and so does an upgrade: what is already correct is
+left unchanged. The work is done in `operations/provision/install.py`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def add_to(verbs: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises SpecError, with nothing changed, when a file is wrong.
 
-    The agent is started, and started anew if anything was changed, unless `--no-start`.
+    The agent is started, and restarted if anything was changed, unless `--no-start`.
     """
     need_root("install")
     # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody

@@ -1,8 +1,8 @@
 """The verb `leave`: take this node out of its cluster.
 
-It is the agent's loop with one step in place of all others, `operations/leave/leave_cluster.py`. That step drains
-the node and gives up its places in the Swarm and in Consul, round after round, by what is still
-there; so a run that was killed or has given up is made up for by the next one.
+It is the agent's loop with one step in place of all others, `operations/leave/leave_cluster.py`.
+That step drains the node and takes it out of the Swarm and out of Consul. Each round starts from
+the observed state, so the next run completes one that was killed or has timed out.
 """
 
 from __future__ import annotations
@@ -34,13 +34,14 @@ def add_to(verbs: Any) -> None:
     parser.add_argument(
         "--without-quorum",
         action="store_true",
-        help="leave even if the cluster's servers lose their quorum by it, or have none",
+        help="leave even if the cluster's servers would lose their quorum, or have none",
     )
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when this node is in no cluster any more, 3 when something blocks it, and 6 when
-    time has run out. Raises RefusedError when the node is paused.
+    """Return 0 when this node has left, 3 when it is blocked, and 6 on a timeout.
+
+    Raises RefusedError when the node is paused.
     """
     need_root("leave")
     from nodeagent.agent import status

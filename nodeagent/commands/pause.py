@@ -1,6 +1,6 @@
 """The verbs `pause` and `resume`: the agent watches for a while, and changes nothing.
 
-What stops the agent is a file; `converge/pause.py` says how.
+A marker file pauses the agent; see `converge/pause.py`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def add_to(verbs: Any) -> None:
 
 
 def run_pause(arguments: argparse.Namespace) -> int:
-    """Return 0 when nothing is changed here any more; a node that is paused stays as it is.
+    """Return 0 once the agent makes no more changes; an existing pause is kept as it is.
 
     Raises HostError when a round of the agent does not end in two minutes.
     """

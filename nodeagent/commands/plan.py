@@ -1,7 +1,7 @@
 """The verb `plan`: show what `apply` would change.
 
-It asks each step for its plan and makes no change. So it can only tell of steps whose requirements
-are done: what follows from a change that was not made is not known.
+It asks each step for its plan and makes no change. So it can only report on steps whose
+requirements are done: the effects of a change that was not made are unknown.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
-from nodeagent.commands.common import need_root, steps_now
+from nodeagent.commands.common import current_steps, need_root
 from nodeagent.errors import Exit, HostError
 
 if TYPE_CHECKING:
@@ -35,44 +35,44 @@ def add_to(verbs: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 3 when a step is blocked, 6 when one could not be asked, else 0."""
+    """Return 3 when a step is blocked, 6 when one could not be observed, else 0."""
     need_root("plan")
     from nodeagent.agent import status
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.files import LocalFiles
 
-    rows = _ask_steps(arguments.spec)
+    plans = _query_plans(arguments.spec)
     paused = ""
     with contextlib.suppress(HostError):  # the step `identity` reads the same directory, and fails
         paused = pause.describe(LocalFiles())
 
     if arguments.json:
-        print(json.dumps(status.plan_json(rows, paused), indent=2))
+        print(json.dumps(status.plan_json(plans, paused), indent=2))
     else:
-        text = status.plan_text(rows, status.columns(), paused, fix_columns=status.fix_columns())
+        text = status.plan_text(plans, status.columns(), paused, fix_columns=status.fix_columns())
         sys.stdout.write(text)
 
-    if any(row["blocked"] for row in rows):
+    if any(plan["blocked"] for plan in plans):
         return Exit.BLOCKED
-    if any(row["error"] for row in rows):
+    if any(plan["error"] for plan in plans):
         return Exit.WAITING
     return Exit.OK
 
 
-def _ask_steps(spec_path: Path) -> list[JsonObject]:
-    """Return what each step would do; the running agent tells it sooner than this process could."""
+def _query_plans(spec_path: Path) -> list[JsonObject]:
+    """Return each step's plan, if possible from the running agent, which is quicker."""
     from nodeagent.machine.adapters import steps_socket
 
-    rows: list[JsonObject] = []
-    if spec_path == paths.SPEC and steps_socket.ask(paths.PLAN_SOCKET, rows.append):
-        return rows
-    rows.clear()
-    look_ahead(rows.append, spec_path)
-    return rows
+    plans: list[JsonObject] = []
+    if spec_path == paths.SPEC and steps_socket.ask(paths.PLAN_SOCKET, plans.append):
+        return plans
+    plans.clear()
+    look_ahead(plans.append, spec_path)
+    return plans
 
 
-def look_ahead(tell: Tell, spec_path: Path = paths.SPEC) -> None:
-    """Tell what each step would do, in this process, which can be the agent's."""
+def look_ahead(report: Tell, spec_path: Path = paths.SPEC) -> None:
+    """Report what each step would do, computed in this process, which may be the agent's."""
     from nodeagent.agent.status import plan_row
     from nodeagent.converge import cycle
     from nodeagent.machine.adapters.local_host import local_host
@@ -81,5 +81,5 @@ def look_ahead(tell: Tell, spec_path: Path = paths.SPEC) -> None:
 
     host = without_sd_notify(local_host())
     spec = node_spec.load(host, spec_path)
-    for preview in cycle.preview(spec, host, steps_now(spec, host)):
-        tell(plan_row(preview))
+    for preview in cycle.preview(spec, host, current_steps(spec, host)):
+        report(plan_row(preview))

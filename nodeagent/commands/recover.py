@@ -1,8 +1,9 @@
-"""The verb `recover`: the cluster goes on from one server, after its quorum was lost for good.
+"""The verb `recover`: continue from one server after the quorum was lost for good.
 
 Consul and the Swarm's managers need a majority to decide anything. When most servers are gone and
 will not be back, an operator names them here, and the one that is left starts again alone, with all
-data it has. Other survivors then `--rejoin` it. The work is done in `operations/recover/lost_quorum.py`.
+data it has. Other survivors then `--rejoin` it. The work is done in
+`operations/recover/lost_quorum.py`.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def add_to(verbs: Any) -> None:
     parser.add_argument(
         "--rejoin",
         action="store_true",
-        help="another server has recovered: join it, with this one's old state kept aside",
+        help="another server has recovered: join it, and keep a copy of this one's old state",
     )
     parser.add_argument(
         "--yes", action="store_true", help="make the changes; without it, only show them"
@@ -59,9 +60,9 @@ def run(arguments: argparse.Namespace) -> int:
     spec = node_spec.load(host)
     if not spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
-    copies = lost_quorum.cold(host.clock.now())
+    copies = lost_quorum.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
-    request = lost_quorum.Request(copies, gone_servers, arguments.rejoin)
+    request = lost_quorum.RecoveryRequest(copies, gone_servers, arguments.rejoin)
 
     def say(line: str) -> None:
         print(line, flush=True)
@@ -70,5 +71,5 @@ def run(arguments: argparse.Namespace) -> int:
         pause.refuse_if_paused(host.files)
         lost_quorum.recover(spec, host, request, say, cycle.apply_change)
     else:
-        lost_quorum.show(spec, host, request, say)
+        lost_quorum.show_plan(spec, host, request, say)
     return Exit.OK

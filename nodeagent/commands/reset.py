@@ -1,4 +1,4 @@
-"""The verb `reset`: remove nodeagent from this machine, and give the owner's files back.
+"""The verb `reset`: remove nodeagent from this machine, and restore the owner's files.
 
 A node has to leave its cluster first (`leave`), unless `--force` is given or it was adopted. The
 work is done in `operations/reset.py`.
@@ -10,7 +10,7 @@ import argparse
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.commands.adopt import let_go
+from nodeagent.commands.adopt import prepare_for_reset
 from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import exit_code, need_root
 from nodeagent.errors import RefusedError
@@ -26,7 +26,7 @@ def add_to(verbs: Any) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="even if this node has not left its cluster; what recover kept here goes, too",
+        help="even if this node has not left its cluster; also removes the copies from recover",
     )
     parser.add_argument(
         "--drop-secrets",
@@ -36,10 +36,10 @@ def add_to(verbs: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print what became of each of the owner's files, and return 0 when all are given back.
+    """Print what became of each of the owner's files, and return 0 when all are restored.
 
     Raises RefusedError while the agent runs or the node is paused, and where something would be
-    lost that no option gives up.
+    lost that the given options do not allow.
     """
     need_root("reset")
     from nodeagent.converge import pause
@@ -49,17 +49,17 @@ def run(arguments: argparse.Namespace) -> int:
 
     host = local_host()
     pause.refuse_if_paused(host.files)
-    lock = Autolock(host)
+    autolock = Autolock(host)
     if reset.is_adopted(host):
-        reset.check(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
-        lock = Autolock.of(host)
-        let_go(lock)
-    with host.files.try_lock(paths.ALIVE) as is_ours:
-        if not is_ours:
+        reset.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
+        autolock = Autolock.with_unlock_key(host)
+        prepare_for_reset(autolock)
+    with host.files.try_lock(paths.ALIVE) as is_acquired:
+        if not is_acquired:
             hint = "systemctl disable --now nodeagent"
             raise RefusedError(f"the agent is running and would create it all again: {hint}")
-        reset.check(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
-        cycle = reset.reset(host, lambda _result: lock.unlock())
+        reset.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
+        cycle = reset.reset(host, lambda _result: autolock.unlock())
     for result in cycle.results:
         print(f"{result.name}: {result.message}")
     return exit_code(cycle)

@@ -1,4 +1,4 @@
-"""The verb `secrets` and its own: `new`, `rotate` and `forget`.
+"""The verb `secrets` and its sub-verbs: `new`, `rotate` and `forget`.
 
 `new` works anywhere and writes a file. The other two change the running cluster whose server they
 run on, through `operations/rotate_keys.py`.
@@ -27,11 +27,11 @@ def add_to(verbs: Any) -> None:
         None,
         example="nodeagent secrets new secrets.json",
     )
-    of_secrets = parser.add_subparsers(
+    sub_verbs = parser.add_subparsers(
         title="verbs", dest="of_secrets", required=True, metavar="VERB"
     )
     new = add_verb(
-        of_secrets,
+        sub_verbs,
         "new",
         run_new,
         about="write a new cluster's keys to a file",
@@ -41,7 +41,7 @@ def add_to(verbs: Any) -> None:
     new.add_argument("file", type=Path, metavar="FILE", help=about)
 
     rotate = add_verb(
-        of_secrets,
+        sub_verbs,
         "rotate",
         run_rotate,
         about="change keys of the running cluster, on a server; if interrupted, run it again",
@@ -62,7 +62,7 @@ def add_to(verbs: Any) -> None:
     )
 
     forget = add_verb(
-        of_secrets,
+        sub_verbs,
         "forget",
         run_forget,
         about="on a server: revoke a lost node's token, so that a new one can have its name",
@@ -73,7 +73,7 @@ def add_to(verbs: Any) -> None:
 
 def run_new(arguments: argparse.Namespace) -> int:
     """Write the keys of a new cluster; raises UsageError where it would replace a file."""
-    from nodeagent.commands.user_data import warn_of_readers
+    from nodeagent.commands.user_data import warn_if_output_is_readable
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.pki import LocalPki
@@ -85,7 +85,7 @@ def run_new(arguments: argparse.Namespace) -> int:
         new_secrets = secrets.new(LocalPki(), SystemClock().now())
         text = secrets.dump(new_secrets)
         sys.stdout.write(text.reveal())
-        warn_of_readers()
+        warn_if_output_is_readable()
         return Exit.OK
     if files.exists(file):
         raise UsageError(
@@ -103,7 +103,7 @@ def run_new(arguments: argparse.Namespace) -> int:
 
 def run_rotate(arguments: argparse.Namespace) -> int:
     """Rotate one kind of keys on all nodes; returns when no node uses the old one."""
-    rotation = _rotation("secrets rotate", arguments.without)
+    rotation = _make_rotation("secrets rotate", arguments.without)
     if arguments.what == "swarm":
         rotation.rotate_swarm()
         return Exit.OK
@@ -117,12 +117,12 @@ def run_rotate(arguments: argparse.Namespace) -> int:
 
 def run_forget(arguments: argparse.Namespace) -> int:
     """Take the tokens of a lost node out of Consul."""
-    _rotation("secrets forget").forget(arguments.node)
+    _make_rotation("secrets forget").forget(arguments.node)
     return Exit.OK
 
 
-def _rotation(verb: str, without: list[str] | None = None) -> rotate_keys.Rotation:
-    """The rotation of this server's cluster, which does not wait for the nodes `without`.
+def _make_rotation(verb: str, without: list[str] | None = None) -> rotate_keys.Rotation:
+    """Return a `Rotation` for this server's cluster, which does not wait for the nodes `without`.
 
     Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
     """

@@ -1,4 +1,4 @@
-"""The verb `services`: what people run in the cluster, as Consul has it."""
+"""The verb `services`: list the users' services in the cluster, as Consul has them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Read a spec that somebody names on the command line, more strictly than the agent reads its own.
+"""Reads a spec that is named on the command line, more strictly than the agent reads its own.
 
 The agent has to live with a spec that an earlier release accepted. A person who makes user-data or
 an image, or validates a file, wants to hear of a placeholder or a mistyped check at once.
@@ -21,15 +21,16 @@ from nodeagent.spec import spec
 log = logging.getLogger(__name__)
 SpecKind = TypeVar("SpecKind", bound=spec.Cluster)
 
-# RFC 2606 and RFC 6761: names that are nobody's, for documentation.
+# RFC 2606 and RFC 6761: names that are reserved for documentation.
 EXAMPLE_NAME = re.compile(r"(.*\.)?(example\.(com|org|net)|example|invalid)\.?")
 
 
 def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_IMAGE) -> SpecKind:
     """Read a `Spec` or `Cluster`, and warn of what has no effect.
 
-    Raises SpecError, also for what can only be a placeholder. What is only warned of must never
-    block a node: a check may have another name in the next release, while the spec stays as it is.
+    Raises SpecError, also for what can only be a placeholder. An unknown check is only a warning,
+    and must never block a node: a check may have another name in the next release, while the spec
+    stays as it is.
     """
     loaded_spec = spec.load(file, kind, default_image)
     file_name = input_file.name_of(file)
@@ -57,13 +58,13 @@ class NamedFile:
     """A file for new machines that a spec names, with the digest that it must have."""
 
     section: str  # of the spec
-    key: str  # of the section, where `location` stands
+    key: str  # the key in that section whose value is `location`
     location: str | None  # a URL or a path
     sha256: str | None
 
 
 def named_files(cluster: spec.Cluster) -> tuple[NamedFile, ...]:
-    """Return the program, Consul and classic Swarm; where one is not named, its values are None."""
+    """Return the files of nodeagent, Consul and classic Swarm; values that are not set are None."""
     agent = cluster.agent
     consul = cluster.consul
     swarm = cluster.swarm

@@ -1,8 +1,8 @@
-"""The verb `status`: this node or all of them, once, until they are ready, or live.
+"""The verb `status`: show the state of this node or of all, once, until ready, or continuously.
 
-The agent writes how its node stands to a file (`agent/status.py`), and each agent tells Consul the
-same in one sentence. This verb reads the file, or with `--cluster` Consul, so it needs no root and
-answers at once. With `--wait` and `--watch` it reads again and again.
+The agent writes its node's state to a file (`agent/status.py`), and publishes a one-line summary in
+Consul. This verb reads the file, or with `--cluster` Consul, so it needs no root and answers at
+once. With `--wait` and `--watch` it reads again and again.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ def add_to(verbs: Any) -> None:
 
 
 @dataclass(frozen=True)
-class _Subject:
-    """What the status is of: this node or the cluster.
+class _StatusSource:
+    """How to read and show the status of this node, or of the cluster.
 
     `read` returns the present status, and the other functions get what it returned.
     """
@@ -66,20 +66,20 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all that is shown is ready, 3 when a node is blocked or paused, and else 6.
 
     With `--wait`, standard output has the last status alone; what is waited for goes to standard
-    error, a line for each news.
+    error, one line for each change.
     """
     from nodeagent.machine.adapters.clock import SystemClock
 
     clock = SystemClock()
-    subject = _cluster() if arguments.cluster else _this_node()
+    source = _cluster_status_source() if arguments.cluster else _node_status_source()
     deadline = clock.monotonic() + (arguments.timeout or float("inf"))
     last_printed = ""
     with _screen_for(arguments) as screen:
         while True:
-            status = subject.read()
-            exit_code = _exit_code(subject.states(status))
-            is_last = clock.monotonic() >= deadline or _is_enough(arguments, exit_code)
-            text = _render(arguments, subject, status)
+            status = source.read()
+            exit_code = _exit_code(source.states(status))
+            is_last = clock.monotonic() >= deadline or _is_final(arguments, exit_code)
+            text = _render(arguments, source, status)
             if screen is not None:
                 screen.show(text)
             elif arguments.watch or is_last:
@@ -87,15 +87,15 @@ def run(arguments: argparse.Namespace) -> int:
                     print(text, end="", flush=True)
                     last_printed = text
             else:
-                sentence = subject.message(status)
-                if sentence != last_printed:
-                    print(sentence, file=sys.stderr)
-                    last_printed = sentence
+                message = source.message(status)
+                if message != last_printed:
+                    print(message, file=sys.stderr)
+                    last_printed = message
             if is_last:
                 return exit_code
             if screen is None:
-                clock.wait(subject.poll_s)
-            elif screen.is_left(subject.poll_s):  # q was typed while it waited
+                clock.wait(source.poll_s)
+            elif screen.is_left(source.poll_s):  # q was typed while it waited
                 return exit_code
 
 
@@ -117,23 +117,23 @@ def _exit_code(states: Sequence[str]) -> Exit:
     return Exit.WAITING
 
 
-def _is_enough(arguments: argparse.Namespace, exit_code: Exit) -> bool:
+def _is_final(arguments: argparse.Namespace, exit_code: Exit) -> bool:
     """Whether this status is the last one to be shown, however much time is left."""
     if arguments.wait and exit_code == Exit.OK:
         return True
     return not (arguments.wait or arguments.watch)
 
 
-def _render(arguments: argparse.Namespace, subject: _Subject, status: Any) -> str:
+def _render(arguments: argparse.Namespace, source: _StatusSource, status: Any) -> str:
     if arguments.json:
         indent = None if arguments.watch else 2
         return json.dumps(status, indent=indent) + "\n"
     from nodeagent.agent.status import columns
 
-    return subject.text(status, columns())
+    return source.text(status, columns())
 
 
-def _this_node() -> _Subject:
+def _node_status_source() -> _StatusSource:
     from nodeagent.agent import status
     from nodeagent.machine.adapters.files import LocalFiles
 
@@ -145,7 +145,7 @@ def _this_node() -> _Subject:
             return ()
         return (node_status["state"],)
 
-    return _Subject(
+    return _StatusSource(
         read=partial(status.read_status, LocalFiles()),
         text=partial(status.status_text, fix_columns=status.fix_columns()),
         message=status.sentence_of,
@@ -154,13 +154,13 @@ def _this_node() -> _Subject:
     )
 
 
-def _cluster() -> _Subject:
+def _cluster_status_source() -> _StatusSource:
     from nodeagent.machine.adapters.probes import LocalProbes
     from nodeagent.operations import cluster_status
 
-    return _Subject(
+    return _StatusSource(
         read=partial(cluster_status.read, LocalProbes()),
-        text=cluster_status.text,
+        text=cluster_status.format_table,
         message=lambda cluster_status: str(cluster_status["sentence"]),
         states=lambda cluster_status: [node["state"] for node in cluster_status["nodes"]],
         poll_s=CLUSTER_POLL_S,

@@ -1,7 +1,7 @@
 """The verbs for the containers of the System Engine: `compose` and `consul`.
 
-`compose` writes down what `docker ps` does not show: Consul, and a classic Swarm's containers.
-`consul` runs Consul's own command, where Consul runs: on the machine itself, or in its container.
+`compose` prints what `docker ps` does not show: Consul, and a classic Swarm's containers. `consul`
+runs Consul's own command, where Consul runs: on the machine itself, or in its container.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ def run_compose(_arguments: argparse.Namespace) -> int:
     if consul.runtime == "unit":
         text = compose.render_unit(consul.image)
     else:
-        text = compose.render(compose.read(LocalProbes()))
+        text = compose.render(compose.inspect_containers(LocalProbes()))
     sys.stdout.write(text)
     return Exit.OK
 
 
 def _own_consul() -> Consul:
-    """Return the spec's part on Consul, with what runs it here."""
+    """Return the spec's `consul` section, with the runtime that is used on this node."""
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.spec import spec
     from nodeagent.steps.consul import consul_runtime
@@ -68,7 +68,7 @@ def _own_consul() -> Consul:
 
 
 def run_consul(arguments: argparse.Namespace) -> int:
-    """Become Consul's command, which takes this process over and so decides its exit code.
+    """Replace this process with Consul's command, which then decides the exit code.
 
     Raises HostError when the token cannot be read or the command cannot be started.
     """
@@ -85,7 +85,7 @@ def run_consul(arguments: argparse.Namespace) -> int:
     try:
         text = LocalFiles().read(paths.CONSUL_TOKENS)
         tokens = json_text.parse(text or '{"token": ""}')
-        # In the environment, for anybody can read another's arguments.
+        # The token goes in the environment, because any user can read a process's arguments.
         environment = {**os.environ, CONSUL_TOKEN: str(tokens["token"])}
         if paths.CONSUL_OFFSET:
             environment["CONSUL_HTTP_ADDR"] = paths.CONSUL_HTTP

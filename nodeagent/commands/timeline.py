@@ -1,7 +1,7 @@
 """The verb `timeline`: show where the time of a boot went, until the node was ready.
 
-`agent/timeline.py` has noted it, here and in Consul; `timeline_report` draws it, for a terminal or
-as a picture.
+`agent/timeline.py` has recorded it, here and in Consul; `timeline_report` draws it, for a terminal
+or as an SVG image.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from nodeagent.agent.timeline import Boot
     from nodeagent.steps.records.update_records import Update
 
-COLUMNS = 80  # at most
+MAX_COLUMNS = 80  # at most
 
 
 def add_to(verbs: Any) -> None:
@@ -42,7 +42,7 @@ def add_to(verbs: Any) -> None:
         "--boot", type=int, default=0, metavar="N", help="N boots before the last one"
     )
     verb.add_argument("--json", action="store_true", help="as JSON")
-    verb.add_argument("--svg", type=Path, metavar="FILE", help="draw a picture; - for stdout")
+    verb.add_argument("--svg", type=Path, metavar="FILE", help="draw an SVG image; - for stdout")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -67,18 +67,18 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.svg == Path("-"):
         sys.stdout.write(timeline_report.svg(boots))
     elif arguments.svg:
-        picture = timeline_report.svg(boots)
-        LocalFiles().write(arguments.svg, picture, 0o644)
+        image = timeline_report.svg(boots)
+        LocalFiles().write(arguments.svg, image, 0o644)
     elif not arguments.json:
         paint = Paint(is_on=has_colours())
-        columns = min(status.columns(), COLUMNS)
+        columns = min(status.columns(), MAX_COLUMNS)
         sys.stdout.write(timeline_report.text(boots, columns, paint))
         sys.stdout.write(timeline_report.updates_text(updates, columns))
     return Exit.OK
 
 
 def _updates_of_this_node() -> Sequence[Update]:
-    """Return what this node has updated in its last turns, the last one last."""
+    """Return this node's recent updates, oldest first."""
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.steps.records.update_records import Work
 
@@ -107,8 +107,8 @@ def _boots_of_cluster() -> list[Boot]:
         match = re.search(rf"/({NODE_NAME})/timeline$", key)
         if match is None:
             continue
-        # A node can write below its own name alone, so the key says whose boot it is; the text
-        # could say anything.
+        # A node can write only below its own name, so the key says whose boot it is; the text could
+        # say anything.
         node = match[1]
         for boot in timeline.parse(entry.value):
             boots.append(replace(boot, node=node))

@@ -1,8 +1,8 @@
-"""Where the time of a boot went, as bars: `text` for a terminal, `svg` for a page.
+"""Draws where the time of a boot went, as bars: `text` for a terminal, `svg` for a page.
 
 Each node has a row for the time before nodeagent ran, and one for each step. Boots that were under
 way at the same time, as those of a new cluster, share an axis, so that it shows who waited for
-whom. What took long is also said in words.
+whom. Long phases also get a description.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ from nodeagent.diagnose.diagnose import Paint
 from nodeagent.steps.records.update_records import Update
 
 
-class Look(NamedTuple):
-    """How a state is shown. In a picture, STYLE has its colour."""
+class BarStyle(NamedTuple):
+    """How a state is drawn in a terminal. For the SVG image, `SVG_CSS` has its colour."""
 
-    mark: str  # what fills its bar in a terminal
-    colour: str  # of the mark: a parameter of ECMA-48's SGR sequence
-    description: str  # of a long bar, from its seconds and its sentence; "": it needs none
+    symbol: str  # the character that fills its bar
+    colour: str  # a parameter of ECMA-48's SGR sequence
+    description: str  # of a long bar, formatted with its seconds and message; "" for none
 
 
-LOOKS = {
-    "": Look(" ", "", ""),
-    "machine": Look("-", "2", ""),  # what comes before nodeagent runs
-    "done": Look("#", "32", ""),
-    "changing": Look("#", "32", "{:.1f} s to {}"),
-    "waiting": Look(".", "33", "{:.1f} s of waiting for {}"),
-    "failing": Look("!", "31", "{:.1f} s of failing: {}"),
-    "blocked": Look("X", "31;1", "{:.1f} s blocked: {}"),
-    "due": Look("X", "31;1", "{:.1f} s paused, and due: {}"),
+BAR_STYLES = {
+    "": BarStyle(" ", "", ""),
+    "machine": BarStyle("-", "2", ""),  # what comes before nodeagent runs
+    "done": BarStyle("#", "32", ""),
+    "changing": BarStyle("#", "32", "{:.1f} s to {}"),
+    "waiting": BarStyle(".", "33", "{:.1f} s of waiting for {}"),
+    "failing": BarStyle("!", "31", "{:.1f} s of failing: {}"),
+    "blocked": BarStyle("X", "31;1", "{:.1f} s blocked: {}"),
+    "due": BarStyle("X", "31;1", "{:.1f} s paused, and due: {}"),
 }
-UNKNOWN_LOOK = Look("?", "", "{:.1f} s: {}")
+UNKNOWN_BAR_STYLE = BarStyle("?", "", "{:.1f} s: {}")
 
 LONG_CHANGE_SHARE = 0.03  # of its axis: a change that took less is not described
 
-# The picture, in pixels.
+# Dimensions of the SVG image, in pixels.
 WIDTH = 840
-LEFT = 84  # of it for the names of steps
-RIGHT = 20
-ROW = 17
-LETTER = 5.8  # letters are about so wide
-TICKS_S = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)  # between two lines
+LEFT_MARGIN = 84  # for the names of steps
+RIGHT_MARGIN = 20
+ROW_HEIGHT = 17
+LETTER_WIDTH = 5.8  # on average
+GRID_INTERVALS_S = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)
 MAX_TICKS = 10
-STYLE = """
+SVG_CSS = """
 text { font: 11px system-ui, "DejaVu Sans", sans-serif; fill: #59636e }
 text { paint-order: stroke; stroke: #fff; stroke-width: 3px }
 .node { font-weight: 600; font-size: 13px; fill: #1f2328 }
@@ -71,7 +71,7 @@ path { stroke: #30363d } .paper { fill: #0d1117 } .machine { fill: #59636e }
 
 @dataclass(frozen=True)
 class Bar:
-    """What a step was at for a while; times are in s since its axis begins."""
+    """One phase of a step; times are in s since its axis begins."""
 
     state: str
     message: str
@@ -85,8 +85,8 @@ class Bar:
 
     @property
     def description(self) -> str:
-        look = LOOKS.get(self.state, UNKNOWN_LOOK)
-        return look.description.format(self.duration_s, self.message)
+        style = BAR_STYLES.get(self.state, UNKNOWN_BAR_STYLE)
+        return style.description.format(self.duration_s, self.message)
 
 
 @dataclass(frozen=True)
@@ -99,8 +99,8 @@ class Axis:
 
     @property
     def tick_s(self) -> float:
-        """The time between two lines of the picture's grid."""
-        for tick_s in TICKS_S:
+        """The time between two lines of the image's grid."""
+        for tick_s in GRID_INTERVALS_S:
             if self.span_s / tick_s <= MAX_TICKS:
                 return tick_s
         return self.span_s
@@ -111,14 +111,14 @@ class Axis:
         before_agent = Bar("machine", "", offset_s, offset_s + boot.agent_s)
         yield "boot", [before_agent]
         for step, phases in boot.steps.items():
-            bars = [_bar(phase, boot, offset_s) for phase in phases]
+            bars = [_phase_as_bar(phase, boot, offset_s) for phase in phases]
             if len(self.boots) > 1:
                 bars = [bar for bar in bars if self._is_long(bar, LONG_SHARE)]
             if bars:
                 yield step, bars
 
-    def described(self, bars: list[Bar]) -> list[Bar]:
-        """Return the bars that need words: what took long, and what a step is still at."""
+    def bars_to_describe(self, bars: list[Bar]) -> list[Bar]:
+        """Return the bars that need a description: long ones, and phases that have not ended."""
         described_bars = []
         for bar in bars:
             share = LONG_CHANGE_SHARE if bar.state == "changing" else LONG_SHARE
@@ -130,7 +130,7 @@ class Axis:
         return bar.is_last or bar.duration_s >= share * self.span_s
 
 
-def _bar(phase: Phase, boot: Boot, offset_s: float) -> Bar:
+def _phase_as_bar(phase: Phase, boot: Boot, offset_s: float) -> Bar:
     """Return a phase as a bar; its boot began `offset_s` after the axis."""
     ended_s = phase.ended_s
     if ended_s is None:
@@ -154,13 +154,13 @@ def axes(boots: Iterable[Boot]) -> list[Axis]:
             groups.append([])
         groups[-1].append(boot)
         last_end = max(last_end, boot.began + boot.last_s)
-    return [_axis(group) for group in groups]
+    return [_make_axis(group) for group in groups]
 
 
-def _axis(boots: list[Boot]) -> Axis:
+def _make_axis(boots: list[Boot]) -> Axis:
     began = min(boot.began for boot in boots)
     ended = max(boot.began + boot.last_s for boot in boots)
-    span_s = ended - began or 1.0  # never 0, for times are divided by it
+    span_s = ended - began or 1.0  # never 0, because times are divided by it
     boots_by_name = sorted(boots, key=lambda boot: boot.node)
     return Axis(boots_by_name, began, span_s)
 
@@ -186,10 +186,10 @@ def updates_text(updates: Iterable[Update], columns: int) -> str:
     for update in updates:
         began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(update.began))
         duration = f"{update.ended - update.began:.0f} s" if update.ended else "interrupted"
-        sentence = f"updated {began}, {duration}: {', '.join(update.made) or 'nothing was due'}"
+        message = f"updated {began}, {duration}: {', '.join(update.made) or 'nothing was due'}"
         if update.error:
-            sentence += f"; it failed: {update.error}"
-        lines += paragraph(sentence, columns)
+            message += f"; it failed: {update.error}"
+        lines += paragraph(message, columns)
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -202,17 +202,17 @@ def _boot_lines(axis: Axis, boot: Boot, columns: int, paint: Paint) -> Iterator[
     digits = len(f"{axis.span_s:.1f}")
     bars_width = columns - 2 * digits - 19  # 19: the name, both units and what is between them
     for name, bars in axis.rows(boot):
-        drawn_bars = _line_of_marks(bars, bars_width, axis.span_s, paint)
+        drawn_bars = _draw_bars(bars, bars_width, axis.span_s, paint)
         began_s = bars[0].began_s
         ended_s = bars[-1].ended_s
         times = f"{began_s:{digits}.1f} to {ended_s:{digits}.1f} s"
         yield f"  {name:9.9} {drawn_bars} {times}"
-        for bar in axis.described(bars):
+        for bar in axis.bars_to_describe(bars):
             yield from _indented(bar.description, columns)
 
 
 def _indented(description: str, columns: int) -> Iterator[str]:
-    """Break a description into lines that stand below the bars."""
+    """Break a description into lines that are shown below the bars."""
     width = max(columns - 14, 20)
     first, *rest = textwrap.wrap(description, width, break_on_hyphens=False)
     yield " " * 12 + first
@@ -220,7 +220,7 @@ def _indented(description: str, columns: int) -> Iterator[str]:
         yield " " * 14 + line
 
 
-def _line_of_marks(bars: list[Bar], width: int, span_s: float, paint: Paint) -> str:
+def _draw_bars(bars: list[Bar], width: int, span_s: float, paint: Paint) -> str:
     """Draw bars into a line of `width` characters, of which the shortest bar has one."""
     states = [""] * width
     for bar in bars:
@@ -230,27 +230,27 @@ def _line_of_marks(bars: list[Bar], width: int, span_s: float, paint: Paint) -> 
         end = min(math.ceil(ended_share * width), width)
         end = max(end, first + 1)
         states[first:end] = [bar.state] * (end - first)
-    looks = [LOOKS.get(state, UNKNOWN_LOOK) for state in states]
+    styles = [BAR_STYLES.get(state, UNKNOWN_BAR_STYLE) for state in states]
     line = ""
-    for look, equal_looks in itertools.groupby(looks):
-        marks = look.mark * len(list(equal_looks))
-        line += paint(marks, look.colour)
+    for style, equal_styles in itertools.groupby(styles):
+        symbols = style.symbol * len(list(equal_styles))
+        line += paint(symbols, style.colour)
     return line
 
 
 def svg(boots: Iterable[Boot]) -> str:
-    """Return the boots as a picture, for light and dark pages."""
-    picture = _Picture()
+    """Return the boots as an SVG image, for light and dark pages."""
+    image = _SvgImage()
     for axis in axes(boots):
-        top = picture.y
+        top = image.y
         for boot in axis.boots:
-            picture.draw_boot(axis, boot)
-        picture.draw_grid(axis, top)
-        picture.y += 2 * ROW
-    return picture.render()
+            image.draw_boot(axis, boot)
+        image.draw_grid(axis, top)
+        image.y += 2 * ROW_HEIGHT
+    return image.render()
 
 
-class _Picture:
+class _SvgImage:
     """An SVG that grows downwards: `y` is the base line of what was drawn last."""
 
     def __init__(self) -> None:
@@ -260,15 +260,15 @@ class _Picture:
 
     def draw_boot(self, axis: Axis, boot: Boot) -> None:
         """Draw the headline of a boot, and a row for each step."""
-        self.y += ROW + 6
+        self.y += ROW_HEIGHT + 6
         node = f'<tspan class="node">{escape(boot.node)}</tspan>'
         self._shapes.append(f'<text x="10" y="{self.y}">{node} {_headline(boot)}</text>')
         scale = _pixels_per_s(axis)
         for name, bars in axis.rows(boot):
-            self.y += ROW
-            self._shapes.append(_words(10, self.y, name))
+            self.y += ROW_HEIGHT
+            self._shapes.append(_text_element(10, self.y, name))
             self._shapes += [_rectangle(bar, self.y, scale) for bar in bars]
-            label = _label(bars, axis.described(bars), self.y, scale)
+            label = _label(bars, axis.bars_to_describe(bars), self.y, scale)
             self._shapes.append(label)
 
     def draw_grid(self, axis: Axis, top: int) -> None:
@@ -277,10 +277,10 @@ class _Picture:
         last_tick = int(axis.span_s / axis.tick_s)
         for tick in range(last_tick + 1):
             time_s = tick * axis.tick_s
-            x = LEFT + time_s * scale
+            x = LEFT_MARGIN + time_s * scale
             line = f'<path d="M{x:.1f} {top + 6}V{self.y + 8}"/>'
             self._grid.append(line)
-            time_below = _words(x, self.y + 20, f"{time_s:g} s", "middle")
+            time_below = _text_element(x, self.y + 20, f"{time_s:g} s", "middle")
             self._shapes.append(time_below)
 
     def render(self) -> str:
@@ -290,22 +290,23 @@ class _Picture:
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" '
             f'width="{WIDTH}" height="{height}" role="img" '
             'aria-label="where the time of a boot went">'
-            f'<style>{STYLE}</style><rect width="{WIDTH}" height="{height}" rx="8" class="paper"/>'
+            f"<style>{SVG_CSS}</style>"
+            f'<rect width="{WIDTH}" height="{height}" rx="8" class="paper"/>'
             f"\n{shapes}\n</svg>\n"
         )
 
 
 def _pixels_per_s(axis: Axis) -> float:
-    return (WIDTH - LEFT - RIGHT) / axis.span_s
+    return (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / axis.span_s
 
 
-def _words(x: float, y: float, words: str, css_class: str = "") -> str:
-    return f'<text x="{x:.1f}" y="{y}" class="{css_class}">{escape(words)}</text>'
+def _text_element(x: float, y: float, content: str, css_class: str = "") -> str:
+    return f'<text x="{x:.1f}" y="{y}" class="{css_class}">{escape(content)}</text>'
 
 
 def _rectangle(bar: Bar, y: int, scale: float) -> str:
     """Draw a bar, which shows its description under the mouse; the shortest is 1.5 pixels wide."""
-    x = LEFT + bar.began_s * scale
+    x = LEFT_MARGIN + bar.began_s * scale
     width = max(bar.duration_s * scale, 1.5)
     title = escape(bar.description or bar.state)
     return (
@@ -315,17 +316,17 @@ def _rectangle(bar: Bar, y: int, scale: float) -> str:
 
 
 def _label(bars: list[Bar], described_bars: list[Bar], y: int, scale: float) -> str:
-    """Describe what took longest, on the side of the bars that has more room."""
+    """Describe what took longest, on the side of the bars that has more space."""
     if not described_bars:
         return ""
     longest = max(described_bars, key=lambda bar: bar.duration_s)
-    bars_begin = LEFT + bars[0].began_s * scale
-    bars_end = LEFT + bars[-1].ended_s * scale
-    room_before = bars_begin - LEFT
-    room_after = WIDTH - RIGHT - bars_end
-    room = max(room_before, room_after)
-    letters = max(int(room / LETTER), 1)
-    words = textwrap.shorten(longest.description, letters, placeholder=" …")
-    if room_before > room_after:
-        return _words(bars_begin - 6, y, words, "end")
-    return _words(bars_end + 6, y, words)
+    bars_begin = LEFT_MARGIN + bars[0].began_s * scale
+    bars_end = LEFT_MARGIN + bars[-1].ended_s * scale
+    space_before = bars_begin - LEFT_MARGIN
+    space_after = WIDTH - RIGHT_MARGIN - bars_end
+    space = max(space_before, space_after)
+    letters = max(int(space / LETTER_WIDTH), 1)
+    content = textwrap.shorten(longest.description, letters, placeholder=" …")
+    if space_before > space_after:
+        return _text_element(bars_begin - 6, y, content, "end")
+    return _text_element(bars_end + 6, y, content)

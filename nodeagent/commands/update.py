@@ -1,4 +1,4 @@
-"""The verb `update`: which updates are due in the cluster, and having them made now."""
+"""The verb `update`: show which updates are due in the cluster, or request them now."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from nodeagent.machine.protocols import Host
     from nodeagent.spec.spec import NodeSpec
 
-LOOK_S = 600  # how long a look for updates is waited for
+CHECK_TIMEOUT_S = 600  # how long a check for updates is waited for
 
 
 def add_to(verbs: Any) -> None:
@@ -30,7 +30,7 @@ def add_to(verbs: Any) -> None:
     actions.add_argument(
         "--check",
         action="store_true",
-        help="look what is due here, and on a server list all nodes; this is the default",
+        help="check what is due here, and on a server list all nodes; this is the default",
     )
     actions.add_argument(
         "--now",
@@ -54,16 +54,16 @@ def run(arguments: argparse.Namespace) -> int:
     spec = spec_with_updates(host)
     if arguments.now:
         pause.refuse_if_paused(host.files)
-        if not spec.is_server:  # the servers have all nodes look when one of them asks
-            _look(host)
+        if not spec.is_server:  # a server's request makes all nodes check by themselves
+            _check_for_updates(host)
         host.files.write(paths.UPDATE_REQUESTED, str(host.clock.now()), 0o600)
         nodes = "all nodes, one after another" if spec.is_server else "this node"
         print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
-    _look(host)
+    _check_for_updates(host)
     listed = update_list.read(spec, host)
     if arguments.json:
-        print(json.dumps(listed, indent=2))
+        print(json.dumps(listed.as_json(), indent=2))
     else:
         sys.stdout.write(update_list.text(listed, columns()))
     return Exit.OK
@@ -81,11 +81,11 @@ def spec_with_updates(host: Host) -> NodeSpec:
     return spec
 
 
-def _look(host: Host) -> None:
-    """Have the unit look for updates, and wait for it."""
+def _check_for_updates(host: Host) -> None:
+    """Start the unit that checks for updates, and wait for it."""
+    from nodeagent.machine import polling
+
     host.systemd.begin(paths.UPDATE_UNIT)
-    deadline = host.clock.monotonic() + LOOK_S
-    while host.systemd.unit(paths.UPDATE_UNIT).active == "activating":
-        if host.clock.monotonic() > deadline:
+    for _ in polling.attempts(host.clock, interval_s=0.2, timeout_s=CHECK_TIMEOUT_S):
+        if host.systemd.unit(paths.UPDATE_UNIT).active != "activating":
             return
-        host.clock.wait(0.2)

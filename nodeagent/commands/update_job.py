@@ -20,7 +20,7 @@ def add_to(verbs: Any) -> None:
 
 
 def run(_arguments: argparse.Namespace) -> int:
-    """Return 0 when it has looked for updates, whatever became of them."""
+    """Return 0 once it has checked for updates, whether or not they succeeded."""
     need_root("update-here")
     from nodeagent.commands.update import spec_with_updates
     from nodeagent.features.updates.job import Updating

@@ -1,8 +1,8 @@
-"""The verb `user-data`: what new machines are created with.
+"""The verb `user-data`: generate the cloud-init user-data for new machines.
 
 With a cluster file it works anywhere. Without one it runs on a server, and asks the running
 cluster. With `--role` the result goes to standard output, for a provider's command line; without it
-there is a file for each role, and the cluster's keys beside them.
+there is a file for each role, and one with the cluster's keys.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def add_to(verbs: Any) -> None:
         help="what nodeagent secrets new wrote; servers get all of it, workers no cluster key; "
         "without --role, secrets.json, which is created if it is missing",
     )
-    about = "a backup, as a file or URL, from which the new servers bring the cluster back"
+    about = "a backup, as a file or URL, from which the new servers restore the cluster"
     parser.add_argument("--restore", metavar="FILE", help=about)
     about = "a spec without role; left out on a server, the cluster as it is now"
     parser.add_argument("cluster", type=Path, metavar="CLUSTER.yaml", nargs="?", help=about)
@@ -72,14 +72,14 @@ def run(arguments: argparse.Namespace) -> int:
 
         if arguments.role is None:
             raise UsageError("name the machine's role: --role server or --role worker")
-        cluster = new_machines.cluster_here(local_host())
+        cluster = new_machines.running_cluster(local_host())
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
         cluster_file = spec_argument.load(arguments.cluster, spec.Cluster, default_image="")
-        cluster = new_machines.settled(cluster_file, WebFetcher())
+        cluster = new_machines.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
-        secrets_here = secrets_file or Path(cluster_files.SECRETS)
+        secrets_here = secrets_file or Path(cluster_files.SECRETS_FILE_NAME)
         if location and (arguments.restore or not cluster.restore.sha256):
             cluster, keys = with_backup(cluster, location, secrets_here)
         if not cluster.consul.image:
@@ -93,14 +93,15 @@ def run(arguments: argparse.Namespace) -> int:
             "need its address there"
         )
     if arguments.role is None:
-        code = write_files(cluster, secrets_file, keys)
+        code = write_files_for_all_roles(cluster, secrets_file, keys)
     else:
-        code = write_one(cluster, arguments.role, secrets_file, keys)
-    warn_of_missing_keys(cluster, remark)
+        code = print_for_role(cluster, arguments.role, secrets_file, keys)
+    warn_of_missing_settings(cluster, remark)
     return code
 
 
-def warn_of_missing_keys(cluster: Cluster, image_remark: str) -> None:
+def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
+    """Warn if the cluster file leaves out `consul.image` or `agent`."""
     if image_remark:
         log.warning("the cluster file has no `consul.image`, so %s", image_remark)
     if not (cluster.agent.url or cluster.agent.package or cluster.agent.sha256):
@@ -111,10 +112,10 @@ def warn_of_missing_keys(cluster: Cluster, image_remark: str) -> None:
 
 
 def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tuple[str, str]:
-    """Return the image for a cluster file that names none, and what its owner has to know of it.
+    """Return the image for a cluster file that names none, and a warning for its owner, or "".
 
     A release with a newer default must not bring a newer Consul into a cluster that runs. So this
-    cluster's earlier user-data counts first, here or beside its keys.
+    cluster's earlier user-data counts first, in this directory or in that of its keys.
     """
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.operations.provision import cluster_files
@@ -148,15 +149,18 @@ def with_backup(
     if saved_version is not None and not cluster.consul.image:
         cluster = with_consul_image(cluster, consul_versions.image_of(saved_version))
     if archive is None:
-        place = paths.RESTORE_FILES / source.sha256
-        print(f"Copy {location} to one of the new servers, as\n{place}", file=sys.stderr)
+        destination = paths.RESTORE_FILES / source.sha256
+        print(f"Copy {location} to one of the new servers, as\n{destination}", file=sys.stderr)
     return replace(cluster, restore=Restore(archive=archive, sha256=source.sha256)), source.keys
 
 
-def write_files(cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets | None) -> int:
+def write_files_for_all_roles(
+    cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets | None
+) -> int:
     """Write the keys, if there are none, and user-data for each role to this directory.
 
-    `secrets_file` names the keys' file; None for secrets.json here. `keys` count in its place.
+    `secrets_file` names the keys' file; None for secrets.json here. `keys`, if given, are used
+    instead.
     """
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
@@ -167,10 +171,10 @@ def write_files(cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets
     pki = LocalPki()
     clock = SystemClock()
     if cluster.is_secured and keys is None:
-        file = secrets_file or Path(cluster_files.SECRETS)
+        file = secrets_file or Path(cluster_files.SECRETS_FILE_NAME)
         if not files.exists(file):
             print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
-        keys = cluster_files.keys(file, files, pki, clock)
+        keys = cluster_files.load_or_create_keys(file, files, pki, clock)
     elif secrets_file is not None and not cluster.is_secured:
         raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
     now = clock.now()
@@ -180,13 +184,13 @@ def write_files(cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets
     return Exit.OK
 
 
-def write_one(
+def print_for_role(
     cluster: Cluster, role: Role, secrets_file: Path | None, keys: ServerSecrets | None
 ) -> int:
     """Write user-data for one role to standard output.
 
     `secrets_file` holds the servers' secrets, for workers' user-data too; None without security.
-    `keys` count in its place.
+    If there are `keys`, they are used instead.
     """
     from nodeagent.operations.provision import cloud_config
 
@@ -204,12 +208,12 @@ def write_one(
         secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)
     sys.stdout.write(cloud_config.render(cluster, role, secrets_json))
     if secrets_json is not None:
-        warn_of_readers()
+        warn_if_output_is_readable()
     return Exit.OK
 
 
-def warn_of_readers() -> None:
-    """Say so when what was written to a file can be read by others, for it holds keys."""
+def warn_if_output_is_readable() -> None:
+    """Warn if standard output, which has received keys, is a file that others can read."""
     out = os.fstat(sys.stdout.fileno())
     mode = stat.S_IMODE(out.st_mode)
     if stat.S_ISREG(out.st_mode) and mode & 0o077:

@@ -1,7 +1,7 @@
-"""The verbs `validate` and `schema`: whether a spec is right, and what one may hold.
+"""The verbs `validate` and `schema`: check a spec, and print its JSON Schema.
 
 Both work on any machine and without root. `validate` reads a file as strictly as the verbs that
-make new machines (`given_spec`), so what it accepts, they accept.
+make new machines (`spec_argument.py`), so what it accepts, they accept.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def run_validate(arguments: argparse.Namespace) -> int:
     loaded_spec = spec_argument.load(arguments.file, kind)
     file_name = input_file.name_of(arguments.file)
     if arguments.must_try_files:
-        try_files(loaded_spec, file_name)
+        verify_file_digests(loaded_spec, file_name)
     if arguments.json:
         print(json.dumps(spec.dump(loaded_spec), indent=2))
     else:
@@ -69,7 +69,7 @@ def run_validate(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def try_files(cluster: Cluster, file_name: str) -> None:
+def verify_file_digests(cluster: Cluster, file_name: str) -> None:
     """Fetch every file that the spec names, and print its digest on standard error.
 
     Raises SpecError where the spec has another digest, and HostError where a file cannot be had.

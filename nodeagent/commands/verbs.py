@@ -1,6 +1,6 @@
 """All verbs, as `nodeagent --help` lists them.
 
-To list them without importing what each needs keeps the program quick to start.
+Listing them here, without importing their modules, keeps the program quick to start.
 """
 
 from typing import NamedTuple
@@ -19,16 +19,16 @@ VERBS = {
     ),
     "apply": Verb("apply", "make this node what its spec says, once, showing progress"),
     "plan": Verb("plan", "show what apply would change here; change nothing"),
-    "drain": Verb("drain", "move a node's tasks to others without a gap, or end its drain"),
+    "drain": Verb("drain", "move a node's tasks to others without downtime, or end its drain"),
     "leave": Verb(
         "leave", "take this node out of its cluster; if interrupted, run it again to continue"
     ),
     "reset": Verb("reset", "remove nodeagent and all it made, and restore the owner's files"),
     "status": Verb("status", "show the state of this node"),
     "diagnose": Verb("diagnose", "say in one line why this node misbehaves; change nothing"),
-    "changes": Verb("changes", "show what has changed on this node since it was last well"),
+    "changes": Verb("changes", "show what has changed since the node was last healthy"),
     "timeline": Verb("timeline", "show where the time of a boot went, until the node was ready"),
-    "update": Verb("update", "show which updates are due in the cluster, or have them made now"),
+    "update": Verb("update", "show which updates are due in the cluster, or apply them now"),
     "services": Verb("services", "list the containers of all nodes that publish a port"),
     "compose": Verb(
         "system_containers", "write this node's running service containers as a docker-compose.yml"
@@ -37,10 +37,10 @@ VERBS = {
     "pause": Verb("pause", "have the agent watch and change nothing, until `resume`"),
     "resume": Verb("pause", "have the agent continue after a pause"),
     "recover": Verb("recover", "continue with only this server after losing quorum for good"),
-    "backup": Verb("backup", "list the cluster's backups, take one, or get something out of one"),
+    "backup": Verb("backup", "list the cluster's backups, take one, or restore an object from one"),
     "install": Verb("install", "put the program, its units and a spec in place"),
     "bootstrap": Verb("bootstrap", "create a cluster from existing machines, over SSH"),
-    "adopt": Verb("adopt", "make a cluster of a Swarm that runs, without disturbing it"),
+    "adopt": Verb("adopt", "turn a running Swarm into a cluster, without disturbing it"),
     "bake": Verb(
         "image", "install what a cluster's nodes share on a machine that becomes an image"
     ),
@@ -57,10 +57,10 @@ VERBS = {
         "delay a classic Swarm's Engine until its store is up; docker.service runs it",
     ),
     "before-daemons": Verb(
-        "before_start", "set aside what came with a copied disk; nodeagent-identity.service runs it"
+        "before_start", "move away the state of a cloned disk; nodeagent-identity.service runs it"
     ),
     "update-here": Verb(
-        "update_job", "update this machine in its turn; nodeagent-update.service runs it"
+        "update_job", "check for and apply updates here; nodeagent-update.service runs it"
     ),
     "backup-here": Verb(
         "backup_job", "take, copy and send the backups that are due; the agent runs it"

@@ -19,6 +19,7 @@ from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands import diagnose as diagnose_command
+from nodeagent.commands import verbs
 from nodeagent.converge.cycle import Cycle, StepResult
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters.files import LocalFiles
@@ -121,6 +122,18 @@ def test_help_lists_exit_codes_one_a_line(capfd: Out, monkeypatch: pytest.Monkey
         assert any(line.split()[:1] == [str(int(code))] for line in text.splitlines()), code
 
 
+@pytest.mark.parametrize(("former_name", "name"), verbs.FORMER_NAMES.items())
+def test_a_former_name_of_a_verb_works_and_is_in_no_help(
+    former_name: str, name: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A running agent of an earlier release calls the new program by these names."""
+    monkeypatch.setattr(f"nodeagent.commands.{verbs.VERBS[name].module}.run", lambda _: 42)
+    assert main([former_name]) == main(["--verbose", former_name]) == main([name]) == 42
+    assert shown(capfd, former_name, "--help") == shown(capfd, name, "--help")
+    for parser in (cli.make_parser(), *parsers().values()):
+        assert former_name not in parser.format_help(), parser.prog
+
+
 def test_every_option_has_help() -> None:
     for verb, parser in parsers().items():
         for action in parser._actions:
@@ -143,7 +156,7 @@ def test_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.param(["user-data", "--role", "boss", "cluster.yaml"], id="unknown-role"),
         pytest.param(["secrets"], id="secrets-without-a-verb"),
         pytest.param(["secrets", "new"], id="secrets-for-nowhere"),
-        pytest.param(["apply", "--timeout", "soon"], id="time-out-of-words"),
+        pytest.param(["apply", "--timeout", "soon"], id="time-out-of-text"),
         pytest.param(["apply", "--timeout", "0"], id="time-out-of-nothing"),
         pytest.param(["apply", "--timeout", "nan"], id="time-out-of-no-number"),
         pytest.param(["status", "--timeout", "inf"], id="time-out-without-end"),
@@ -160,7 +173,7 @@ def test_wrong_usage_is_2(argv: list[str], capfd: Out) -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "words"),
+    ("argv", "expected"),
     [
         (["stauts"], "'stauts' (did you mean status?); see nodeagent --help\n"),
         (["secrets", "rotate", "gosip"], "(did you mean gossip?); see nodeagent secrets rotate"),
@@ -168,10 +181,10 @@ def test_wrong_usage_is_2(argv: list[str], capfd: Out) -> None:
     ],
     ids=["verb", "choice", "nothing-like-it"],
 )
-def test_what_was_probably_meant_is_named_alone(argv: list[str], words: str, capfd: Out) -> None:
+def test_only_the_closest_word_is_suggested(argv: list[str], expected: str, capfd: Out) -> None:
     with pytest.raises(SystemExit):
         main(argv)
-    assert words in capfd.readouterr().err
+    assert expected in capfd.readouterr().err
 
 
 def test_a_wrong_time_out_is_named(capfd: Out) -> None:
@@ -208,7 +221,7 @@ def test_before_an_engine_starts_its_options_are_made_such_that_it_can(machine: 
     assert json.loads(machine.files.texts[paths.DAEMON_JSON]) == {"debug": True}
 
 
-def test_before_daemons_start_what_is_another_machines_is_put_aside(
+def test_before_daemons_start_another_machines_state_is_moved_away(
     machine: Machine, spec: Path
 ) -> None:
     recorded = json.dumps({"cluster": "demo", "machine_id": "another", "security": "off"})
@@ -219,7 +232,9 @@ def test_before_daemons_start_what_is_another_machines_is_put_aside(
     assert machine.files.texts[paths.QUARANTINE / "1" / "identity.json"] == recorded
 
 
-def test_before_an_engine_starts_what_cannot_be_read_is_told(machine: Machine, capfd: Out) -> None:
+def test_before_an_engine_starts_what_cannot_be_read_is_reported(
+    machine: Machine, capfd: Out
+) -> None:
     machine.files.texts[paths.DAEMON_JSON] = "{"
     assert main(["before-engine"]) == Exit.WAITING
     assert "could not read /etc/docker/daemon.json: line 1" in capfd.readouterr().err
@@ -244,7 +259,7 @@ def test_a_wrong_spec_is_78_and_names_its_line(argv: list[str], spec: Path, capf
     assert f"{spec}:3: servers: found 'many'" in printed.err
 
 
-def test_run_tells_systemd_that_the_spec_is_wrong(machine: Machine, spec: Path) -> None:
+def test_run_notifies_systemd_that_the_spec_is_wrong(machine: Machine, spec: Path) -> None:
     spec.write_text("")
     assert main(["run", "--spec", str(spec)]) == Exit.BAD_SPEC
     [status] = [values["STATUS"] for values in machine.systemd.notifications if "STATUS" in values]
@@ -252,7 +267,7 @@ def test_run_tells_systemd_that_the_spec_is_wrong(machine: Machine, spec: Path) 
     assert not any("READY" in values for values in machine.systemd.notifications)
 
 
-def test_a_second_run_beside_the_first_is_refused(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_a_second_concurrent_run_is_refused(machine: Machine, spec: Path, capfd: Out) -> None:
     machine.files.held.add(paths.ALIVE)
     assert main(["run", "--spec", str(spec)]) == Exit.WAITING
     assert "could not run beside another nodeagent" in capfd.readouterr().err
@@ -332,7 +347,7 @@ def test_leave_says_what_it_waits_for_and_is_6(machine: Machine, spec: Path, cap
     assert printed[-1] == "waiting at leave: the System Engine to answer on its socket"
 
 
-def test_reset_refuses_in_words(machine: Machine, capfd: Out) -> None:
+def test_reset_refuses_with_a_message(machine: Machine, capfd: Out) -> None:
     machine.files.write(paths.IDENTITY, '{"role": "server"}', 0o600)
     assert main(["reset"]) == Exit.BLOCKED
     assert "nodeagent leave" in capfd.readouterr().err
@@ -347,7 +362,7 @@ def test_reset_refuses_in_words(machine: Machine, capfd: Out) -> None:
     assert not machine.files.exists(paths.STATE)
 
 
-def test_plan_that_could_not_look_is_6(
+def test_plan_that_could_not_observe_is_6(
     machine: Machine, spec: Path, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path) -> str:
@@ -359,16 +374,16 @@ def test_plan_that_could_not_look_is_6(
 
 
 @pytest.mark.parametrize(
-    ("story", "code"),
+    ("scenario", "code"),
     [("ready", Exit.OK), ("waiting", Exit.WAITING), ("failing", Exit.WAITING),
      ("blocked", Exit.BLOCKED)],
 )  # fmt: skip
 @pytest.mark.usefixtures("run_directory")
-def test_status_of_a_running_agent(story: str, code: Exit, capfd: Out) -> None:
-    write_status(STORIES[story])
+def test_status_of_a_running_agent(scenario: str, code: Exit, capfd: Out) -> None:
+    write_status(STORIES[scenario])
     with alive():
         assert main(["status"]) == code
-        assert capfd.readouterr().out.startswith(f"server11: {story}")
+        assert capfd.readouterr().out.startswith(f"server11: {scenario}")
         assert main(["status", "--json"]) == code
     assert_fits(json.loads(capfd.readouterr().out), "status.schema.json")
 
@@ -419,7 +434,7 @@ def test_status_wait_gives_up_and_says_what_it_waited_for(capfd: Out) -> None:
         assert main(["status", "--wait", "--timeout", "0.15"]) == Exit.WAITING
     printed = capfd.readouterr()
     assert printed.err.startswith("waiting at quorum: Consul's quorum: 1 of 3 servers are alive")
-    assert printed.err.count("\n") == 1, "one line for each news, not for each look"
+    assert printed.err.count("\n") == 1, "one line for each change, not for each poll"
     assert printed.out.startswith("server11: waiting at quorum")
 
 
@@ -445,10 +460,10 @@ def test_status_watch_as_json_is_a_line_for_each_change(
 ) -> None:
     from nodeagent.machine.adapters.clock import SystemClock
 
-    looks = iter([STORIES["waiting"], READY])
+    calls = iter([STORIES["waiting"], READY])
 
     def wait(_self: SystemClock, _timeout_s: float) -> bool:
-        results = next(looks, None)
+        results = next(calls, None)
         if results is None:
             raise KeyboardInterrupt
         write_status(results)
@@ -605,12 +620,12 @@ def test_user_data_that_cannot_be_made_says_how(
     bad.chmod(0o600)
     spec.write_text(cluster)
     spec.chmod(0o644)
-    places = {"keys": keys, "spec": spec, "bad": bad, "top": keys.parent}
-    words = [word.format(**places) for word in argv]
+    paths_by_name = {"keys": keys, "spec": spec, "bad": bad, "top": keys.parent}
+    words = [word.format(**paths_by_name) for word in argv]
     assert main(["user-data", "--role", "server", *words, str(spec)]) == code
     printed = capfd.readouterr()
     assert printed.out == ""
-    assert says.format(**places) in printed.err
+    assert says.format(**paths_by_name) in printed.err
     assert printed.err.count("\n") == 1
 
 
@@ -638,15 +653,15 @@ def test_install_is_given_what_is_said(
 
 
 @pytest.mark.parametrize(("level", "priority"), [("info", "<6>"), ("warning", "<4>")])
-def test_the_journal_is_told_priorities(
+def test_the_journal_gets_priorities(
     level: str, priority: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at = os.fstat(sys.stderr.fileno())
     monkeypatch.setenv("JOURNAL_STREAM", f"{at.st_dev}:{at.st_ino}")
-    tell = {"info": logging.Logger.info, "warning": logging.Logger.warning}[level]
+    log_call = {"info": logging.Logger.info, "warning": logging.Logger.warning}[level]
 
     def act() -> dict[str, Any]:
-        tell(logging.getLogger("nodeagent.test"), "hello")
+        log_call(logging.getLogger("nodeagent.test"), "hello")
         return {}
 
     call_within_schema(monkeypatch, act)
@@ -667,7 +682,9 @@ BROKEN = {"outcome": "fail", "check": "host.disk.space", "sentence": "/ is full"
     ("answer", "cause"),
     [
         pytest.param(json.dumps({"verdict": BROKEN}), "/ is full", id="broken"),
-        pytest.param(json.dumps({"verdict": {**BROKEN, "check": "ag.status"}}), "", id="no-news"),
+        pytest.param(
+            json.dumps({"verdict": {**BROKEN, "check": "ag.status"}}), "", id="nothing-new"
+        ),
         pytest.param(json.dumps({"verdict": {**BROKEN, "outcome": "ok"}}), "", id="healthy"),
         pytest.param(json.dumps({"verdict": BROKEN})[:40], "", id="cut-off"),
         pytest.param("[]", "", id="of-another-shape"),

@@ -1,4 +1,4 @@
-"""What others have written reaches the terminal as words of a line, whatever verb prints it."""
+"""What others have written reaches the terminal as one plain line, whatever verb prints it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def assert_harmless(text: str) -> None:
 
 
 @pytest.mark.parametrize("options", [["--all"], ["--all", "--json"]], ids=["text", "json"])
-def test_a_strangers_bundle(options: list[str], tmp_path: Path, capfd: Out) -> None:
+def test_an_untrusted_bundle(options: list[str], tmp_path: Path, capfd: Out) -> None:
     file = tmp_path / "bundle.json"
     facts = Facts(spoiled(json.loads(json.dumps(healthy().sources))), {"units": BAD})
     file.write_text(bundle.pack(facts, {}))
@@ -53,20 +53,20 @@ def test_a_strangers_bundle(options: list[str], tmp_path: Path, capfd: Out) -> N
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [["status", "--cluster"], ["status", "--cluster", "--json"], ["services"]],
     ids=" ".join,
 )
 def test_what_a_worker_writes_into_consul(
-    words: list[str], monkeypatch: pytest.MonkeyPatch, capfd: Out
+    argv: list[str], monkeypatch: pytest.MonkeyPatch, capfd: Out
 ) -> None:
     def get(_probes: LocalProbes, url: str, **_: object) -> Answer:
         hostile = spoiled(agent("worker1", "ready"))
         answers: dict[str, Any] = {
-            cluster_status.MEMBERS: [{"Node": f"worker1{BAD}", "Status": "passing"}],
-            cluster_status.AGENTS: [hostile],
-            cluster_status.SERVICES: {f"web{BAD}": []},
-            f"{service_list.HTTP}/catalog/services?stale": {f"web{BAD}": []},
+            cluster_status.MEMBERS_URL: [{"Node": f"worker1{BAD}", "Status": "passing"}],
+            cluster_status.AGENTS_URL: [hostile],
+            cluster_status.SERVICES_URL: {f"web{BAD}": []},
+            f"{service_list.CONSUL_API}/catalog/services?stale": {f"web{BAD}": []},
         }
         if "/health/service/web" in url:
             hostile["Service"].update(Service=f"web{BAD}", Address="", Port=80)
@@ -75,7 +75,7 @@ def test_what_a_worker_writes_into_consul(
         return Answer(200, {}, answers.get(url, []))
 
     monkeypatch.setattr(LocalProbes, "get", get)
-    main(words)
+    main(argv)
     printed = capfd.readouterr().out
     assert "all is well" in printed, "this proves nothing"
     assert_harmless(printed)

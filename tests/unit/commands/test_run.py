@@ -1,4 +1,4 @@
-"""What goes on beside the agent's loop leaves the way to a ready node alone."""
+"""The agent's background work does not get in the way of a node becoming ready."""
 
 from __future__ import annotations
 

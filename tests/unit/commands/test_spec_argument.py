@@ -23,7 +23,7 @@ def validate(tmp_path: Path, text: str, *options: str) -> int:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected"),
     [
         (GOOD.replace("10.10.0.11", "servers.example.com"), "join: servers.example.com is a pl"),
         (GOOD + "agent: {url: 'https://example.org/x.pyz'}\n", "agent.url: https://example.org/x"),
@@ -33,13 +33,13 @@ def validate(tmp_path: Path, text: str, *options: str) -> int:
     ids=["join", "url", "digest", "image"],
 )
 def test_a_placeholder_is_refused(
-    tmp_path: Path, text: str, words: str, capfd: pytest.CaptureFixture[str]
+    tmp_path: Path, text: str, expected: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert validate(tmp_path, text) == 78
-    assert words in capfd.readouterr().err
+    assert expected in capfd.readouterr().err
 
 
-def test_names_that_only_look_alike_are_taken(tmp_path: Path) -> None:
+def test_names_that_only_resemble_placeholders_are_accepted(tmp_path: Path) -> None:
     assert validate(tmp_path, GOOD.replace("10.10.0.11", "my-example.com")) == 0
 
 
@@ -100,8 +100,8 @@ def test_a_newer_default_brings_no_newer_consul_into_a_cluster(
 
     Path("elsewhere").mkdir()
     monkeypatch.chdir("elsewhere")
-    words = ["user-data", "--role", "worker", "--secrets", "../secrets.json", "../cluster.yaml"]
-    assert cli.main(words) == 0
+    argv = ["user-data", "--role", "worker", "--secrets", "../secrets.json", "../cluster.yaml"]
+    assert cli.main(argv) == 0
     assert consul_image_in(capfd.readouterr().out) == f"hashicorp/consul:{image}"
 
     monkeypatch.chdir(tmp_path)

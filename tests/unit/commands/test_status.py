@@ -31,7 +31,7 @@ from nodeagent.operations import cluster_status
 from tests.unit.agent.test_status import READY, STORIES
 from tests.unit.commands.test_cli import Out, alive, run_directory, write_status
 from tests.unit.fakes import FakeClock
-from tests.unit.operations.test_cluster_status import STORIES as CLUSTERS
+from tests.unit.operations.test_cluster_status import SCENARIOS as CLUSTERS
 
 __all__ = ["run_directory"]
 WATCH = """
@@ -90,7 +90,7 @@ def test_a_terminal_shows_every_change_and_is_given_back(
     terminal.read(lambda drawn: drawn.endswith(LEAVE))
     assert terminal.drawn.startswith(ENTER)
     frames = terminal.drawn.removesuffix(LEAVE).split(HOME)
-    assert all(first != then for first, then in itertools.pairwise(frames)), "no news"
+    assert all(first != then for first, then in itertools.pairwise(frames)), "nothing has changed"
     lines = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", "".join(frames)).split("\r\n")
     assert max(map(len, lines)) <= 80
     assert termios.tcgetattr(terminal.theirs) == terminal.before
@@ -105,28 +105,30 @@ def test_what_others_have_written_does_not_draw(terminal: Terminal) -> None:
     assert "\x1b[2J" not in terminal.drawn
 
 
-@pytest.mark.parametrize(("story", "code"), [("ready", Exit.OK), ("mixed", Exit.BLOCKED)])
+@pytest.mark.parametrize(("scenario", "code"), [("ready", Exit.OK), ("mixed", Exit.BLOCKED)])
 def test_the_whole_cluster(
-    story: str, code: Exit, capfd: Out, monkeypatch: pytest.MonkeyPatch
+    scenario: str, code: Exit, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def get(_self: LocalProbes, url: str, timeout_s: float) -> Answer:
-        return CLUSTERS[story].get(url, timeout_s=timeout_s)
+        return CLUSTERS[scenario].get(url, timeout_s=timeout_s)
 
     monkeypatch.setattr(LocalProbes, "get", get)
     assert main(["status", "--cluster"]) == code
-    assert capfd.readouterr().out == cluster_status.text(cluster_status.read(CLUSTERS[story]), 80)
+    assert capfd.readouterr().out == cluster_status.format_table(
+        cluster_status.read(CLUSTERS[scenario]), 80
+    )
     assert main(["status", "--cluster", "--json"]) == code
-    assert json.loads(capfd.readouterr().out) == cluster_status.read(CLUSTERS[story])
+    assert json.loads(capfd.readouterr().out) == cluster_status.read(CLUSTERS[scenario])
 
 
-def test_a_consul_that_hangs_is_told(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_consul_that_hangs_is_reported(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clock, "SystemClock", FakeClock)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setattr(
-            cluster_status, "MEMBERS", f"http://127.0.0.1:{silent.getsockname()[1]}/"
+            cluster_status, "MEMBERS_URL", f"http://127.0.0.1:{silent.getsockname()[1]}/"
         )
         monkeypatch.setattr(cluster_status, "TIMEOUT_S", 0.05)
         assert main(["status", "--cluster"]) == Exit.WAITING
         assert "timeout" in capfd.readouterr().out
         assert main(["status", "--cluster", "--wait", "--timeout", "3"]) == Exit.WAITING
-        assert capfd.readouterr().err.count("timeout") == 1, "told once, and waited on"
+        assert capfd.readouterr().err.count("timeout") == 1, "reported once, and waited on"
