@@ -25,15 +25,13 @@ Consul's protocol is in `consul_agent.py`, and those of Docker are in `engines.p
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from threading import Event
-from typing import Any, Protocol
+from typing import Protocol
 
-from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.consul_protocol import ConsulAgent
 from nodeagent.machine.docker_protocols import (
@@ -47,8 +45,6 @@ from nodeagent.machine.model import (
     Callback,
     Certificate,
     Droplet,
-    Entries,
-    Entry,
     Interface,
     Listener,
     Mount,
@@ -457,139 +453,3 @@ class Host:
     metadata: Metadata
     pki: Pki
     clock: Clock
-
-
-_Method = Callable[..., object]  # of an adapter
-
-# What steps look at in nearly every round.
-_UNITS = (
-    paths.ENGINE_UNIT,
-    paths.ENGINE_PORT_UNIT,
-    paths.SYSTEM_ENGINE_UNIT,
-    paths.CONSUL_UNIT,
-    paths.DNS_UNIT,
-    paths.METADATA_BLOCK_UNIT,
-    paths.SHUTDOWN_DRAIN_UNIT,
-    "systemd-resolved.service",
-)
-
-
-def cached_host(host: Host) -> Host:
-    """Return this host with a memory: it asks the machine each expensive question only once.
-
-    Steps ask the same questions in every round, and an answer costs a process, or 20 s where the
-    Engine's Swarm has no leader. The answers are right until something is changed; then a new
-    glance is needed. Consul is asked each time: see `cached_consul`.
-    """
-
-    @functools.cache
-    def frequent_units() -> Mapping[str, Unit]:
-        return host.systemd.look(*_UNITS)
-
-    def unit(name: str) -> Unit:
-        if name in _UNITS:
-            return frequent_units()[name]
-        return host.systemd.unit(name)
-
-    return replace(
-        host,
-        systemd=_with_answers(host.systemd, unit=unit),
-        engine=_remembering(host.engine, "info", "swarm_nodes"),
-        network=_remembering(host.network, "interfaces", "rules"),
-        resolver=_remembering(host.resolver, "routed"),
-    )
-
-
-def cached_consul(host: Host) -> Host:
-    """Return this host with a memory for what is in Consul.
-
-    Other nodes change that, too, so a glance is good for one round at most. A prefix that lies
-    within one that was read before is answered from that.
-    """
-    entries_by_prefix: dict[str, Entries] = {}
-
-    def get(*prefixes: str) -> Entries:
-        new_prefixes = []
-        for prefix in prefixes:
-            if not any(map(prefix.startswith, entries_by_prefix)):
-                new_prefixes.append(prefix)
-        if new_prefixes:
-            entries = host.consul.get(*new_prefixes)
-            for prefix in new_prefixes:
-                entries_by_prefix[prefix] = _below(entries, prefix)
-        found: dict[str, Entry] = {}
-        for prefix in prefixes:
-            covering = next(filter(prefix.startswith, entries_by_prefix))
-            found |= _below(entries_by_prefix[covering], prefix)
-        return found
-
-    questions = ("members", "voters", "passing", "registrations", "tokens", "policies")
-    consul = _remembering(host.consul, *questions)
-    consul = _with_answers(consul, get=get)
-    return replace(host, consul=consul)
-
-
-def _below(entries: Entries, prefix: str) -> dict[str, Entry]:
-    return {key: entry for key, entry in entries.items() if key.startswith(prefix)}
-
-
-def with_markers_in_memory(host: Host) -> Host:
-    """Return this host with a place of its own for what the agent notes below `paths.RUN`.
-
-    Steps note there what they have seen, and go by it in the next round. On a node that must stay
-    as it is, they do so without a trace.
-    """
-    notes: dict[Path, str | None] = {}  # None: removed
-    files = host.files
-
-    def read(path: Path) -> str | None:
-        return notes[path] if path in notes else files.read(path)
-
-    def exists(path: Path) -> bool:
-        return notes[path] is not None if path in notes else files.exists(path)
-
-    def write(path: Path, text: str, _mode: int | None) -> None:
-        notes[path] = text
-
-    def remove(path: Path) -> None:
-        notes[path] = None
-
-    noting_files = _with_answers(files, read=read, exists=exists, write=write, remove=remove)
-    return replace(host, files=noting_files)
-
-
-def without_sd_notify(host: Host) -> Host:
-    """Return this host without a word to systemd.
-
-    Only the agent's loop may feed its watchdog: another thread would keep a loop alive that hangs.
-    """
-
-    def notify(**_state: str) -> None:
-        pass
-
-    return replace(host, systemd=_with_answers(host.systemd, notify=notify))
-
-
-def _remembering(adapter: object, *methods: str) -> Any:
-    """Return the adapter with these methods asked once for the same arguments."""
-    answers = {}
-    for name in methods:
-        method = getattr(adapter, name)
-        answers[name] = functools.cache(method)
-    return _with_answers(adapter, **answers)
-
-
-def _with_answers(adapter: object, **answers: _Method) -> Any:
-    """Return the adapter with some of its methods replaced."""
-    return _Substitute(adapter, answers)
-
-
-class _Substitute:
-    """An adapter of which some methods are replaced by others."""
-
-    def __init__(self, adapter: object, answers: Mapping[str, _Method]) -> None:
-        self._adapter = adapter
-        vars(self).update(answers)
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._adapter, name)
