@@ -1,4 +1,4 @@
-"""The packages of Debian and Ubuntu, by apt-get(8)."""
+"""Upgrades the packages of Debian and Ubuntu with apt-get(8)."""
 
 from __future__ import annotations
 
@@ -10,135 +10,140 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.errors import HostError
+from nodeagent.machine import polling
 from nodeagent.machine.adapters.subprocesses import run
 from nodeagent.machine.package_manager import Upgrade
 from nodeagent.machine.protocols import Clock
 
-# nodeagent-update.service ends after an hour, whatever it does. It also sets the variables that
-# keep these programs from asking questions.
+# nodeagent-update.service is stopped after an hour in any case. It also sets the variables that
+# make these programs non-interactive.
 TIMEOUT_S = 3600
-WORK_S = 600  # for which others may be at work on the packages, as apt-daily.service is each day
-AGAIN_S = 5.0
-_IS_LOCKED = "Could not get lock"
-_KEEP_FILES = ("--force-confdef", "--force-confold")  # dpkg(1)
+LOCK_TIMEOUT_S = 600  # while another process, such as apt-daily.service, holds apt's locks
+RETRY_S = 5.0
+_LOCK_ERROR = "Could not get lock"
+_KEEP_CONFIG_FILES = ("--force-confdef", "--force-confold")  # dpkg(1)
 _APT = (
-    *("apt-get", "--quiet", "--yes", f"--option=DPkg::Lock::Timeout={WORK_S}"),
-    *(f"--option=Dpkg::Options::={option}" for option in _KEEP_FILES),
+    *("apt-get", "--quiet", "--yes", f"--option=DPkg::Lock::Timeout={LOCK_TIMEOUT_S}"),
+    *(f"--option=Dpkg::Options::={option}" for option in _KEEP_CONFIG_FILES),
 )
 _LOG = "/var/log/apt/term.log"  # what the packages' own scripts have printed
 #: Such as `Inst libc6 [2.41-12] (2.41-12+deb13u1 Debian-Security:13/stable-security [amd64]) []`.
-_LINE = re.compile(r"^Inst (\S+) \[(\S+)\] \((\S+) ([^)]*)\)", re.MULTILINE)
+_UPGRADE_LINE = re.compile(r"^Inst (\S+) \[(\S+)\] \((\S+) ([^)]*)\)", re.MULTILINE)
 
 
 class Apt:
-    """Fulfils `Updater`."""
+    """Implements `PackageManager`."""
 
-    def __init__(self, clock: Clock, records: Path = Path("/var/lib/dpkg/info")) -> None:
-        """`records` has a list of each package's files, which dpkg writes when it unpacks one."""
+    def __init__(self, clock: Clock, dpkg_info: Path = Path("/var/lib/dpkg/info")) -> None:
+        """`dpkg_info` has a list of each package's files, which dpkg writes when it unpacks it."""
         self._clock = clock
-        self._records = records
+        self._dpkg_info = dpkg_info
 
     def upgrades(self) -> tuple[Upgrade, ...]:
         try:
-            self._run("--error-on=any", "update")
+            self._run_apt_get("--error-on=any", "update")
         except HostError as error:
             raise HostError("look for", "updates", error.cause) from error
-        upgrades = parse(self._simulated())
+        upgrades = parse_upgrades(self._simulate_upgrade())
         others = [upgrade.name for upgrade in upgrades if not upgrade.is_security]
         if not others:
             return upgrades
-        # A later version, of a point release say, has the security update in it, but not its name.
+        # A later version, of a point release for example, includes a security update but is not
+        # labelled as one.
         sources = security_sources(run("apt-cache", "policy"))
-        mended = with_newer_from(sources, run("apt-cache", "policy", *others))
+        with_security_fix = packages_upgradable_from(sources, run("apt-cache", "policy", *others))
         return tuple(
-            replace(upgrade, is_security=upgrade.is_security or upgrade.name in mended)
+            replace(upgrade, is_security=upgrade.is_security or upgrade.name in with_security_fix)
             for upgrade in upgrades
         )
 
     def kept_back(self) -> tuple[str, ...]:
-        _, _, kept = self._simulated().partition("have been kept back:\n")
+        _, _, kept = self._simulate_upgrade().partition("have been kept back:\n")
         names = itertools.takewhile(lambda line: line.startswith(" "), kept.splitlines())
         return tuple(" ".join(names).split())
 
     def newer_versions(self, name: str) -> tuple[str, ...]:
-        return parse_versions(run("apt-cache", "policy", name))
+        return parse_newer_versions(run("apt-cache", "policy", name))
 
     def fetch(self, upgrades: Sequence[Upgrade]) -> None:
         if upgrades:
-            self._run("--download-only", *_install(upgrades))
+            self._run_apt_get("--download-only", *_install_arguments(upgrades))
 
     def install(self, upgrades: Sequence[Upgrade]) -> None:
-        with contextlib.suppress(HostError):  # a newer version may mend what cannot be configured
-            run("dpkg", *_KEEP_FILES, "--configure", "--pending", timeout_s=TIMEOUT_S)
+        with contextlib.suppress(HostError):  # a newer version may fix what cannot be configured
+            run("dpkg", *_KEEP_CONFIG_FILES, "--configure", "--pending", timeout_s=TIMEOUT_S)
         if not upgrades:
             return
         try:
-            self._run(*_install(upgrades))
+            self._run_apt_get(*_install_arguments(upgrades))
         except HostError as error:
             raise HostError("update", "packages", error.cause, f"see {_LOG}") from error
 
     def has_new_kernel(self) -> bool:
-        return self._is_any_younger(self._records.glob("linux-image-*.list"), self._clock.uptime())
+        return self._is_any_modified_within(
+            self._dpkg_info.glob("linux-image-*.list"), self._clock.uptime()
+        )
 
     def was_installed_since(self, names: Sequence[str], since_s: float) -> bool:
-        records = [self._records / f"{name}.list" for name in names]
-        return self._is_any_younger(records, self._clock.monotonic() - since_s)
+        file_lists = [self._dpkg_info / f"{name}.list" for name in names]
+        return self._is_any_modified_within(file_lists, self._clock.monotonic() - since_s)
 
-    def _is_any_younger(self, records: Iterable[Path], age_s: float) -> bool:
+    def _is_any_modified_within(self, file_lists: Iterable[Path], age_s: float) -> bool:
+        """Whether any of these files was modified in the last `age_s` seconds."""
         now = self._clock.now()
-        for record in records:
+        for file_list in file_lists:
             with contextlib.suppress(FileNotFoundError):  # the package is not installed
-                # One from the future is of a clock that was wrong, and no restart would end that.
-                if now - age_s < record.stat().st_mtime <= now:
+                # A time in the future comes from a wrong clock, and a restart would not clear it.
+                if now - age_s < file_list.stat().st_mtime <= now:
                     return True
         return False
 
     def install_nodeagent(self, file: Path) -> None:
         run("/usr/bin/python3", str(file), "install", timeout_s=TIMEOUT_S)
 
-    def _simulated(self) -> str:
+    def _simulate_upgrade(self) -> str:
         return run(*_APT, "--simulate", "--with-new-pkgs", "upgrade", timeout_s=TIMEOUT_S)
 
-    def _run(self, *words: str) -> str:
-        """Run apt-get, once nobody else is at work; by itself it waits for dpkg's lock alone."""
-        latest = self._clock.monotonic() + WORK_S
-        while True:
+    def _run_apt_get(self, *arguments: str) -> str:
+        """Run apt-get, and retry while its locks are taken; by itself it only waits for dpkg's."""
+        for _ in polling.attempts(self._clock, interval_s=RETRY_S, timeout_s=LOCK_TIMEOUT_S):
             try:
-                return run(*_APT, *words, timeout_s=TIMEOUT_S)
+                return run(*_APT, *arguments, timeout_s=TIMEOUT_S)
             except HostError as error:
-                if _IS_LOCKED not in error.cause or self._clock.monotonic() >= latest:
+                if _LOCK_ERROR not in error.cause:
                     raise
-            self._clock.wait(AGAIN_S)
+                lock_error = error
+        raise lock_error
 
 
-def _install(upgrades: Sequence[Upgrade]) -> list[str]:
+def _install_arguments(upgrades: Sequence[Upgrade]) -> list[str]:
     packages = [f"{upgrade.name}={upgrade.new}" for upgrade in upgrades]
     return ["install", "--only-upgrade", *packages]
 
 
-def parse(simulated: str) -> tuple[Upgrade, ...]:
-    """Read what `apt-get --simulate upgrade` printed; packages that are new here are left out."""
+def parse_upgrades(simulated: str) -> tuple[Upgrade, ...]:
+    """Parse the output of `apt-get --simulate upgrade`, without packages that are new installs."""
     upgrades = []
-    for name, old, new, origins in _LINE.findall(simulated):
+    for name, old, new, origins in _UPGRADE_LINE.findall(simulated):
         is_security = "security" in origins.lower()
         upgrades.append(Upgrade(name, old, new, is_security))
     return tuple(upgrades)
 
 
 def security_sources(policy: str) -> set[str]:
-    """Read which sources have security updates in what `apt-cache policy` printed of them all.
+    """Return the sources of security updates in the output of `apt-cache policy`.
 
-    Each has a line with its name, such as `500 http://… trixie-security/main amd64 Packages`, and
-    one with what it says of itself below that.
+    Each source has a line with its name, such as `500 http://… trixie-security/main amd64
+    Packages`, and below that a line with its release information.
     """
     sources = re.findall(r"^ *-?\d+ (.+)\n +release (.*)$", policy, re.MULTILINE)
     return {name for name, release in sources if "security" in release.lower()}
 
 
-def with_newer_from(sources: Collection[str], policy: str) -> set[str]:
-    """Return the packages of which one of these sources has a newer version than the installed.
+def packages_upgradable_from(sources: Collection[str], policy: str) -> set[str]:
+    """Return the packages for which one of these sources has a newer version than is installed.
 
-    `policy` is what `apt-cache policy` printed of them; see `parse_versions`.
+    `policy` is the output of `apt-cache policy` for the packages; see `parse_newer_versions`.
     """
     found = set()
     for package in re.split(r"^(?=\S)", policy, flags=re.MULTILINE):
@@ -149,11 +154,11 @@ def with_newer_from(sources: Collection[str], policy: str) -> set[str]:
     return found
 
 
-def parse_versions(policy: str) -> tuple[str, ...]:
-    """Read what `apt-cache policy` printed of one package.
+def parse_newer_versions(policy: str) -> tuple[str, ...]:
+    """Return the versions newer than the installed one in `apt-cache policy` for one package.
 
-    Its table has the newest version first, stars before the installed one, and the sources below
-    each.
+    Its table has the newest version first, asterisks before the installed one, and the sources
+    below each version.
     """
     versions: list[str] = []
     for line in policy.splitlines():

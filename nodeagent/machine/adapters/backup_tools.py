@@ -1,4 +1,4 @@
-"""The adapter behind `BackupTools` (machine/backup_tools.py), which says what its methods do."""
+"""Implements `BackupTools`; machine/backup_tools.py says what its methods do."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from nodeagent.machine.model import JsonObject, Member
 from nodeagent.machine.swarm_store import SwarmStore
 
 SNAPSHOT_S = 300  # for each part of Consul's answer
-CONNECT_S = 2.0
-MAX_AT_ONCE = 64  # addresses that are tried
-LAST_OUTPUT_BYTES = 300  # of an owner's command that fails
+CONNECT_TIMEOUT_S = 2.0
+MAX_PARALLEL_CONNECTIONS = 64
+LAST_OUTPUT_BYTES = 300  # of the output of an owner's command that fails
 
 
 class _Consul(LocalConsul):
@@ -77,7 +77,8 @@ class _Engine(DockerDaemon):
 
 
 @contextlib.contextmanager
-def _failing_as(operation: str, target: str | Path) -> Iterator[None]:
+def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
+    """Raise OSError and ValueError in the block as HostError: `could not OPERATION TARGET`."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -85,7 +86,7 @@ def _failing_as(operation: str, target: str | Path) -> Iterator[None]:
 
 
 class LocalBackupTools:
-    """Works on this machine; the two daemons are connected when they are first asked."""
+    """Works on this machine; it connects to Consul and the Engine on first use."""
 
     def __init__(
         self, *, consul_port: int = paths.CONSUL_HTTP_PORT, socket: Path = paths.ENGINE_SOCKET
@@ -94,36 +95,36 @@ class LocalBackupTools:
         self._engine = _Engine(socket=socket, name="the Docker Engine")
 
     def write_backup(
-        self, path: Path, cluster: str, key: bytes, parts: Mapping[str, bytes], owners: Path
+        self, path: Path, cluster: str, key: bytes, parts: Mapping[str, bytes], user_files: Path
     ) -> None:
-        with _failing_as("write", path):
+        with _as_host_error("write", path):
             path.touch(0o600)
-            backup_file.write(path, cluster, key, parts, owners, paths.SPARE_BYTES)
+            backup_file.write(path, cluster, key, parts, user_files, paths.SPARE_BYTES)
             with path.open("rb") as file:
                 os.fsync(file.fileno())
-                # So that what is read back comes from the disk.
+                # Drop it from the page cache, so that it is verified from the disk.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def read_backup(
         self, path: Path, key: bytes, into: Path | None = None
     ) -> tuple[dict[str, bytes], list[str]]:
-        with _failing_as("read" if into is None else "unpack", path):
+        with _as_host_error("read" if into is None else "unpack", path):
             return backup_file.read(path, key, into)
 
     def size(self, path: Path) -> int:
-        with _failing_as("read", path):
+        with _as_host_error("read", path):
             return path.stat().st_size
 
     def digest(self, path: Path) -> str:
         digest = hashlib.sha256()
-        with _failing_as("read", path), path.open("rb") as file:
-            while piece := file.read(backup_file.PIECE_BYTES):
-                digest.update(piece)
+        with _as_host_error("read", path), path.open("rb") as file:
+            while chunk := file.read(backup_file.PIECE_BYTES):
+                digest.update(chunk)
         return digest.hexdigest()
 
     def consul_snapshot(self) -> bytes:
         snapshot = self._consul.snapshot()
-        if not is_whole_snapshot(snapshot):  # one that breaks off has the status 200, too
+        if not is_whole_snapshot(snapshot):  # a truncated one has the status 200 too
             raise HostError("take a snapshot of", "Consul", "its checksums are wrong")
         return snapshot
 
@@ -136,12 +137,12 @@ class LocalBackupTools:
     def swarm_contents(self) -> JsonObject:
         return self._engine.contents()
 
-    def swarm_create(self, kind: str, definition: JsonObject, account: str = "") -> str:
-        return self._engine.create(kind, definition, account)
+    def swarm_create(self, kind: str, definition: JsonObject, registry_auth: str = "") -> str:
+        return self._engine.create(kind, definition, registry_auth)
 
     def read_swarm(self, directory: Path) -> SwarmStore:
         unlock_key = self._engine.swarm_unlock_key().reveal()
-        with _failing_as("read the Swarm's log in", directory):
+        with _as_host_error("read the Swarm's log in", directory):
             return raft_wal.read(directory, unlock_key)
 
     def begin_swarm(
@@ -150,12 +151,12 @@ class LocalBackupTools:
         info = self._engine.info()
         if info is None or info.swarm.state != "inactive":  # its files would be replaced
             raise HostError("restore the Swarm on", "the Docker Engine", "it is off, or in a Swarm")
-        with _failing_as("write the Swarm's state to", directory):
+        with _as_host_error("write the Swarm's state to", directory):
             raft_wal.write(directory, store, f"{address}:{paths.SWARM_MANAGER_PORT}")
         self._engine.begin(swarm_spec, address)
 
     def managers_among(self, addresses: Collection[str], swarm_id: str) -> list[str]:
-        """Go by the certificate that a manager shows to anybody: it has the Swarm's id."""
+        """Check the certificate that a manager presents to any client: it has the Swarm's id."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -165,29 +166,29 @@ class LocalBackupTools:
             with context.wrap_socket(connection) as secured:
                 return swarm_id.encode() in (secured.getpeercert(binary_form=True) or b"")
 
-        return _those_that(is_manager, addresses, paths.SWARM_MANAGER_PORT)
+        return _addresses_passing(is_manager, addresses, paths.SWARM_MANAGER_PORT)
 
     def answering(self, addresses: Collection[str], port: int) -> list[str]:
-        return _those_that(lambda _connection: True, addresses, port)
+        return _addresses_passing(lambda _connection: True, addresses, port)
 
-    def await_callers(self, address: str, callers: Collection[str], timeout_s: float) -> None:
-        awaited = set(callers)
+    def await_callers(self, address: str, clients: Collection[str], timeout_s: float) -> None:
+        pending = set(clients)
         end = time.monotonic() + timeout_s
-        place = (address, paths.SWARM_MANAGER_PORT)
+        endpoint = (address, paths.SWARM_MANAGER_PORT)
         with (
-            _failing_as("listen on", f"{address}:{paths.SWARM_MANAGER_PORT}"),
-            socket.create_server(place) as listener,
+            _as_host_error("listen on", f"{address}:{paths.SWARM_MANAGER_PORT}"),
+            socket.create_server(endpoint) as listener,
             contextlib.suppress(TimeoutError),
         ):
-            while awaited and (left_s := end - time.monotonic()) > 0:
+            while pending and (left_s := end - time.monotonic()) > 0:
                 listener.settimeout(left_s)
-                connection, (caller, _) = listener.accept()
+                connection, (client, _) = listener.accept()
                 connection.close()
-                awaited.discard(caller)
+                pending.discard(client)
 
     def run_owners(self, command: str, path: Path, timeout_s: float) -> None:
-        """What it prints goes to a file: a daemon that it starts would keep a pipe open."""
-        with _failing_as("run", "the command"), tempfile.TemporaryFile() as output:
+        """The output goes to a file, because a daemon that it starts would keep a pipe open."""
+        with _as_host_error("run", "the command"), tempfile.TemporaryFile() as output:
             process = subprocess.Popen(
                 ["/bin/sh", "-c", command, "sh", str(path)],
                 cwd=path if path.is_dir() else "/",
@@ -212,7 +213,7 @@ class LocalBackupTools:
 
 
 def is_whole_snapshot(snapshot: bytes) -> bool:
-    """Whether its files are as its SHA256SUMS says (consul snapshot/archive.go)."""
+    """Whether a Consul snapshot's files match its SHA256SUMS (consul snapshot/archive.go)."""
     files = {}
     try:
         with tarfile.open(fileobj=io.BytesIO(snapshot), mode="r:gz") as archive:
@@ -226,18 +227,18 @@ def is_whole_snapshot(snapshot: bytes) -> bool:
     return "state.bin" in files and sorted(sums) == sorted(actual)
 
 
-def _those_that(
-    holds: Callable[[socket.socket], bool], addresses: Collection[str], port: int
+def _addresses_passing(
+    check: Callable[[socket.socket], bool], addresses: Collection[str], port: int
 ) -> list[str]:
-    """Connect to all addresses at once; return those that answer and for which it `holds`."""
+    """Connect to all addresses in parallel; return those whose connection passes `check`."""
 
-    def ask(address: str) -> bool:
+    def passes(address: str) -> bool:
         try:
-            with socket.create_connection((address, port), CONNECT_S) as connection:
-                return holds(connection)
+            with socket.create_connection((address, port), CONNECT_TIMEOUT_S) as connection:
+                return check(connection)
         except OSError:
             return False
 
-    with ThreadPoolExecutor(MAX_AT_ONCE) as pool:
-        answers = list(pool.map(ask, addresses))
-    return [address for address, answer in zip(addresses, answers, strict=True) if answer]
+    with ThreadPoolExecutor(MAX_PARALLEL_CONNECTIONS) as pool:
+        results = list(pool.map(passes, addresses))
+    return [address for address, result in zip(addresses, results, strict=True) if result]

@@ -1,7 +1,7 @@
-"""Time, and the only place that sleeps.
+"""The system clock, which is the only code that sleeps.
 
-Everything that waits does so by `SystemClock.wait`. So tests need no time at all, and an agent that
-waits can be woken.
+Everything that waits calls `SystemClock.wait`. So tests take no real time, and a waiting agent can
+be woken.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class SystemClock:
         return time.clock_gettime(time.CLOCK_BOOTTIME) - _machine_began_s()
 
     def wait(self, timeout_s: float) -> bool:
-        # A wake that came before the wait counts: what it told of has not been looked at yet.
+        # A wake from before the wait counts, because its event has not been handled yet.
         is_woken = self._woken.wait(timeout_s)
         self._woken.clear()
         return is_woken
@@ -42,9 +42,9 @@ class SystemClock:
 
 @functools.cache
 def _machine_began_s() -> float:
-    """Return when this machine was started, in s after its kernel.
+    """Return when this machine started, in seconds after its kernel booted.
 
-    A container shares the kernel with its host, and began when its process 1 did.
+    A container shares the kernel with its host, and started when its process 1 did.
     """
     if not paths.IN_CONTAINER.exists():
         return 0.0

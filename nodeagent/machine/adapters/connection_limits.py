@@ -1,9 +1,10 @@
-"""Ports that strangers reach: whoever hangs, creeps or comes in crowds keeps nobody else out.
+"""A TCP listener that resists stalled clients, slow clients and connection floods.
 
-Each caller is answered in a thread of its own, and pays for its time: the bytes that it takes from
-us buy it a second for each LEAST_SPEED of them. Whoever owes too many seconds is cut off. When one
-comes too many, one has to go: of the address that has the most callers, the one that owes most.
-That may be the newcomer, who then asks again.
+Each client is served in its own thread, and has to keep up a minimum transfer rate: every
+MIN_BYTES_PER_S bytes that it receives earn it one second. Its *lag* is the time that it has used
+and not earned. A client that lags too much is disconnected. When there is one client too many, the
+one that lags most is disconnected from among those of the address with the most connections. That
+may be the new client, which then retries.
 """
 
 from __future__ import annotations
@@ -15,135 +16,140 @@ from collections import Counter
 from collections.abc import Callable
 from time import monotonic
 
-# In bytes/s. Slower is no use: cloud-init/bootstrap.py gives the program up after ten minutes.
-LEAST_SPEED = 25_000
-AHEAD_S = 5.0  # so much can be paid for in advance: a short stall loses nobody a download
-SHORTEST_PAUSE_S = 0.05
-NO_FILES_S = 1.0  # until a process that has too many files open looks again
+# A slower download is useless: cloud-init/bootstrap.py gives up on the program after ten minutes.
+MIN_BYTES_PER_S = 25_000
+AHEAD_S = 5.0  # can be earned in advance, so that a short stall does not end a download
+MIN_CHECK_INTERVAL_S = 0.05
+ACCEPT_RETRY_S = 1.0  # before the next accept, when the process has too many open files
 
 
-class Caller:
-    """Who is being answered."""
+class ClientConnection:
+    """One client that is being served."""
 
     def __init__(self, address: str, connection: socket.socket) -> None:
         self.address = address
-        self.connection = connection  # what its thread waits for
-        self._paid_until_s = monotonic()
+        self.connection = connection  # the socket that its thread blocks on
+        self._earned_until_s = monotonic()
 
-    def pay(self, size: int) -> None:
-        """Say that it has taken so many bytes."""
-        paid_until_s = self._paid_until_s + size / LEAST_SPEED
-        self._paid_until_s = min(paid_until_s, monotonic() + AHEAD_S)
+    def credit_bytes(self, size: int) -> None:
+        """Credit the client with the time that it earns by receiving this many bytes."""
+        earned_until_s = self._earned_until_s + size / MIN_BYTES_PER_S
+        self._earned_until_s = min(earned_until_s, monotonic() + AHEAD_S)
 
-    def debt_s(self) -> float:
-        return monotonic() - self._paid_until_s
+    def lag_s(self) -> float:
+        """Return how far the client is behind the minimum rate; negative while it has credit."""
+        return monotonic() - self._earned_until_s
 
 
-class Callers:
-    """All who are being answered at a port."""
+class ConnectionLimiter:
+    """Serves clients in threads, and limits their number and their lag."""
 
-    def __init__(self, most: int, patience_s: float) -> None:
-        """There is room for `most` at once, and each may owe `patience_s`."""
-        self._most = most
-        self._patience_s = patience_s
-        self._callers: set[Caller] = set()
-        self._lock = threading.Lock()  # for `_callers`, and for closing their connections
-        # Who was cut off has no place any more, but its thread may still wait for another program.
-        self._threads = threading.Semaphore(2 * most)
+    def __init__(self, max_clients: int, max_lag_s: float) -> None:
+        self._max_clients = max_clients
+        self._max_lag_s = max_lag_s
+        self._clients: set[ClientConnection] = set()
+        self._lock = threading.Lock()  # for `_clients`, and for closing their connections
+        # A disconnected client frees its slot, but its thread may still wait for another program.
+        self._threads = threading.Semaphore(2 * max_clients)
 
-    def answer(
-        self, address: str, connection: socket.socket, answer: Callable[[Caller], None]
+    def serve(
+        self, address: str, connection: socket.socket, handler: Callable[[ClientConnection], None]
     ) -> None:
-        """Call `answer` in a thread of its own, and close the connection after it."""
-        if not self._threads.acquire(timeout=self._patience_s):
+        """Call `handler` in a new thread, and close the connection when it returns."""
+        if not self._threads.acquire(timeout=self._max_lag_s):
             connection.close()
             return
-        caller = Caller(address, connection)
+        client = ClientConnection(address, connection)
         with self._lock:
-            self._callers.add(caller)
-            if len(self._callers) > self._most:
-                counts = Counter(each.address for each in self._callers)
-                self._cut_off(max(self._callers, key=lambda c: (counts[c.address], c.debt_s())))
+            self._clients.add(client)
+            if len(self._clients) > self._max_clients:
+                counts = Counter(each.address for each in self._clients)
+                self._disconnect(max(self._clients, key=lambda c: (counts[c.address], c.lag_s())))
         try:
-            threading.Thread(target=self._run, args=(caller, answer), daemon=True).start()
-        except RuntimeError:  # this process may have no more threads
-            self._end(caller)
+            threading.Thread(target=self._run_handler, args=(client, handler), daemon=True).start()
+        except RuntimeError:  # this process cannot start more threads
+            self._release(client)
 
-    def cut_off_late(self) -> float | None:
-        """Cut off who owes too much; return in how many seconds the next one may, if any."""
+    def disconnect_lagging(self) -> float | None:
+        """Disconnect the clients that lag too much.
+
+        Returns the seconds until the next one could do so; None if there are no clients.
+        """
         with self._lock:
-            for caller in list(self._callers):
-                if caller.debt_s() >= self._patience_s:
-                    self._cut_off(caller)
-            if not self._callers:
+            for client in list(self._clients):
+                if client.lag_s() >= self._max_lag_s:
+                    self._disconnect(client)
+            if not self._clients:
                 return None
-            most_s = max(caller.debt_s() for caller in self._callers)
-            return max(self._patience_s - most_s, SHORTEST_PAUSE_S)
+            worst_lag_s = max(client.lag_s() for client in self._clients)
+            return max(self._max_lag_s - worst_lag_s, MIN_CHECK_INTERVAL_S)
 
-    def cut_off_all(self) -> None:
+    def disconnect_all(self) -> None:
         with self._lock:
-            for caller in list(self._callers):
-                self._cut_off(caller)
+            for client in list(self._clients):
+                self._disconnect(client)
 
-    def _cut_off(self, caller: Caller) -> None:
-        """Wake its thread, which finds the connection at its end."""
-        self._callers.remove(caller)
-        with contextlib.suppress(OSError):  # it has gone by itself
-            caller.connection.shutdown(socket.SHUT_RDWR)
+    def _disconnect(self, client: ClientConnection) -> None:
+        """Shut down a client's connection, which wakes its thread."""
+        self._clients.remove(client)
+        with contextlib.suppress(OSError):  # the client has already closed it
+            client.connection.shutdown(socket.SHUT_RDWR)
 
-    def _run(self, caller: Caller, answer: Callable[[Caller], None]) -> None:
+    def _run_handler(
+        self, client: ClientConnection, handler: Callable[[ClientConnection], None]
+    ) -> None:
         try:
-            with contextlib.suppress(OSError):  # it has gone, or was cut off
-                answer(caller)
+            with contextlib.suppress(OSError):  # the client has closed the connection, or we have
+                handler(client)
         finally:
-            self._end(caller)
+            self._release(client)
 
-    def _end(self, caller: Caller) -> None:
+    def _release(self, client: ClientConnection) -> None:
         with self._lock:
-            self._callers.discard(caller)
-            caller.connection.close()
+            self._clients.discard(client)
+            client.connection.close()
         self._threads.release()
 
 
-class Port:
-    """A TCP port whose callers are answered, from its opening to `close`."""
+class TcpListener:
+    """Accepts and serves TCP connections in a background thread, until `close`."""
 
     def __init__(
         self,
-        place: tuple[str, int],
-        callers: Callers,
-        answer: Callable[[Caller], None],
-        is_welcome: Callable[[str], bool] = lambda _address: True,
+        endpoint: tuple[str, int],
+        limiter: ConnectionLimiter,
+        handler: Callable[[ClientConnection], None],
+        is_allowed: Callable[[str], bool] = lambda _address: True,
     ) -> None:
-        """Raises OSError when the port is taken, or the address is not this machine's."""
-        self._callers = callers
-        self._answer = answer
-        self._is_welcome = is_welcome
-        self._listener = socket.create_server(place)
+        """Raises OSError when the port is in use, or the address is not this machine's."""
+        self._limiter = limiter
+        self._handler = handler
+        self._is_allowed = is_allowed
+        self._listener = socket.create_server(endpoint)
         self._is_closed = threading.Event()
-        self._thread = threading.Thread(target=self._take_calls, daemon=True)
+        self._thread = threading.Thread(target=self._accept_connections, daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Take no more calls, end those that there are, and free the port."""
+        """Stop accepting connections, close the open ones, and release the port."""
         self._is_closed.set()
         with contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # wakes who waits for a call
+            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread in accept
         self._thread.join()
         self._listener.close()
-        self._callers.cut_off_all()
+        self._limiter.disconnect_all()
 
-    def _take_calls(self) -> None:
+    def _accept_connections(self) -> None:
         while not self._is_closed.is_set():
-            self._listener.settimeout(self._callers.cut_off_late())
+            self._listener.settimeout(self._limiter.disconnect_lagging())
             try:
-                connection, client = self._listener.accept()
+                connection, peer = self._listener.accept()
             except TimeoutError:
                 continue
-            except OSError:  # it is closed, or this process has too many files open
-                self._is_closed.wait(NO_FILES_S)
+            except OSError:  # the listener is closed, or this process has too many open files
+                self._is_closed.wait(ACCEPT_RETRY_S)
                 continue
-            if self._is_welcome(client[0]):
-                self._callers.answer(client[0], connection, self._answer)
+            if self._is_allowed(peer[0]):
+                self._limiter.serve(peer[0], connection, self._handler)
             else:
                 connection.close()

@@ -1,6 +1,6 @@
-"""DNS messages over TCP, each with its length before it (RFC 1035, 4.2.2).
+"""Sends and receives DNS messages over TCP, each prefixed with its length (RFC 1035, 4.2.2).
 
-dnspython can do that, too, but its module for it takes more than a megabyte of memory.
+dnspython can do that too, but its module for it takes more than a megabyte of memory.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import struct
 Place = tuple[str, int]  # an address and a port
 
 
-def ask(server: Place, question: bytes, timeout_s: float) -> bytes:
-    """Return a server's answer; raises OSError where none comes."""
+def ask(server: Place, message: bytes, timeout_s: float) -> bytes:
+    """Send a query and return the server's response; raises OSError if none arrives."""
     with socket.create_connection(server, timeout_s) as connection:
-        send(connection, question)
+        send(connection, message)
         return receive(connection)
 
 
@@ -23,7 +23,7 @@ def send(connection: socket.socket, message: bytes) -> None:
 
 
 def receive(connection: socket.socket) -> bytes:
-    """Return the next message; raises OSError where none comes."""
+    """Return the next message; raises OSError if none arrives."""
     with connection.makefile("rb") as stream:
         head = stream.read(2)
         if len(head) < 2:

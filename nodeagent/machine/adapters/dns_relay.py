@@ -1,8 +1,8 @@
-"""Questions of machines outside the cluster, passed on to Consul's DNS, and its answers back.
+"""Relays DNS queries from machines outside the cluster to Consul.
 
-Consul itself cannot tell who may ask, and would have to be restarted to listen elsewhere. Machines
-of other networks than the given ones get no answer, and names outside Consul's domain are refused.
-Each question has a thread of its own (callers.py), which touches nothing of the agent's.
+Consul itself cannot restrict who may query it, and would have to be restarted to listen on another
+address. Clients outside the given networks get no response, and names outside Consul's domain are
+refused. Each query has its own thread (connection_limits.py), which shares no state with the agent.
 """
 
 from __future__ import annotations
@@ -24,32 +24,36 @@ import dns.rcode
 from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dns_by_tcp
-from nodeagent.machine.adapters.connection_limits import Caller, Callers, Port
+from nodeagent.machine.adapters.connection_limits import (
+    ClientConnection,
+    ConnectionLimiter,
+    TcpListener,
+)
 from nodeagent.machine.adapters.dns_by_tcp import Place
 
-MAX_AT_ONCE = 64  # questions, by UDP and TCP together
-PATIENCE_S = 5.0  # for a question and its answer; Consul answers in milliseconds, or not at all
+MAX_AT_ONCE = 64  # over UDP and TCP together
+PATIENCE_S = 5.0  # for a query and its response; Consul responds in milliseconds, or never
 MAX_BYTES = 65535  # of a message
 HEADER_BYTES = 12
 
 
 class DnsRelay:
-    """Listens on one address, or on none, by UDP and TCP."""
+    """Listens for UDP and TCP on at most one address."""
 
     def __init__(self, consul: Callable[[], Place], port: int = paths.CONSUL_DNS_PORT) -> None:
-        """`consul` says where its DNS is; it is asked anew for each question."""
+        """`consul` returns Consul's DNS endpoint; it is called again for each query."""
         self._consul = consul
         self._port = port
         self._address = ""  # where it listens
         self._networks: tuple[str, ...] = ()
         self._domain = ""
-        self._callers = Callers(MAX_AT_ONCE, PATIENCE_S)
-        self._opened = contextlib.ExitStack()  # ends what answers there
+        self._limiter = ConnectionLimiter(MAX_AT_ONCE, PATIENCE_S)
+        self._opened = contextlib.ExitStack()  # closes the listeners on that address
 
     def listen(self, address: str, networks: tuple[str, ...], domain: str) -> None:
-        """Answer there from now on, and nowhere else; with an empty address, nowhere.
+        """Listen on this address only; with an empty address, stop listening.
 
-        Raises HostError when the port is taken or the address is not this machine's.
+        Raises HostError when the port is in use or the address is not this machine's.
         """
         self._networks = networks
         self._domain = domain
@@ -59,72 +63,74 @@ class DnsRelay:
         self._address = ""
         if not address:
             return
-        place = (address, self._port)
+        endpoint = (address, self._port)
         try:
             with contextlib.ExitStack() as opened:
                 datagrams = opened.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-                datagrams.bind(place)
-                port = Port(place, self._callers, self._answer_connection, self._is_welcome)
+                datagrams.bind(endpoint)
+                port = TcpListener(
+                    endpoint, self._limiter, self._answer_connection, self._is_allowed
+                )
                 opened.callback(port.close)
-                thread = threading.Thread(target=self._take_datagrams, args=(datagrams,))
+                thread = threading.Thread(target=self._receive_datagrams, args=(datagrams,))
                 thread.daemon = True
                 thread.start()
-                opened.callback(_end, thread, datagrams)
+                opened.callback(_stop_receiving, thread, datagrams)
                 self._opened = opened.pop_all()
         except OSError as error:
             raise HostError("listen on", f"{address}:{self._port}", error) from error
         self._address = address
 
-    def _is_welcome(self, address: str) -> bool:
+    def _is_allowed(self, address: str) -> bool:
         return address != self._address and is_in(self._networks, address)
 
-    def _take_datagrams(self, listener: socket.socket) -> None:
+    def _receive_datagrams(self, listener: socket.socket) -> None:
         while True:
-            question, client = listener.recvfrom(MAX_BYTES)
-            if client is None:  # so it is after a shutdown
+            query, client = listener.recvfrom(MAX_BYTES)
+            if client is None:  # the socket was shut down
                 return
-            # An answer is told by one bit (RFC 1035, 4.1.1): a flood of them takes no threads.
-            is_answer = len(question) < HEADER_BYTES or question[2] & 0x80
-            if not is_answer and self._is_welcome(client[0]):
-                with contextlib.suppress(OSError):  # too many files are open: it is asked again
+            # One bit marks a response (RFC 1035, 4.1.1), so a flood of them starts no threads.
+            is_response = len(query) < HEADER_BYTES or query[2] & 0x80
+            if not is_response and self._is_allowed(client[0]):
+                with contextlib.suppress(OSError):  # too many open files: the client will retry
                     consul = socket.socket(type=socket.SOCK_DGRAM)
-                    answer = partial(self._answer_datagram, listener, client, question)
-                    self._callers.answer(client[0], consul, answer)
+                    handler = partial(self._answer_datagram, listener, client, query)
+                    self._limiter.serve(client[0], consul, handler)
 
     def _answer_datagram(
-        self, listener: socket.socket, client: Place, question: bytes, caller: Caller
+        self, listener: socket.socket, sender: Place, query: bytes, client: ClientConnection
     ) -> None:
-        # What is no question, or comes while Consul is away, gets no answer.
+        # There is no response to an invalid query, or while Consul is down.
         with contextlib.suppress(ValueError, HostError, dns.exception.DNSException):
-            answer = _refusal(question, self._domain)
-            if answer is None:
-                consul = caller.connection
+            response = _refusal_if_outside(query, self._domain)
+            if response is None:
+                consul = client.connection
                 consul.settimeout(PATIENCE_S)
                 consul.connect(self._consul())
-                consul.send(question)
-                answer = consul.recv(MAX_BYTES)
-            if answer:  # else another question has taken its place
-                listener.sendto(answer, client)
+                consul.send(query)
+                response = consul.recv(MAX_BYTES)
+            if response:  # empty if the limiter has dropped it for another query
+                listener.sendto(response, sender)
 
-    def _answer_connection(self, caller: Caller) -> None:
-        """Answer one question; who has another one connects again."""
+    def _answer_connection(self, client: ClientConnection) -> None:
+        """Answer one query; a client with another one has to connect again."""
         with contextlib.suppress(ValueError, HostError, dns.exception.DNSException):
-            question = dns_by_tcp.receive(caller.connection)
-            answer = _refusal(question, self._domain)
-            if answer is None:
-                answer = dns_by_tcp.ask(self._consul(), question, PATIENCE_S)
-            dns_by_tcp.send(caller.connection, answer)
+            query = dns_by_tcp.receive(client.connection)
+            response = _refusal_if_outside(query, self._domain)
+            if response is None:
+                response = dns_by_tcp.ask(self._consul(), query, PATIENCE_S)
+            dns_by_tcp.send(client.connection, response)
 
 
-def _end(thread: threading.Thread, datagrams: socket.socket) -> None:
-    """End who waits for datagrams: the kernel keeps the port for as long as somebody does."""
-    with contextlib.suppress(OSError):  # it wakes the thread all the same
+def _stop_receiving(thread: threading.Thread, datagrams: socket.socket) -> None:
+    """Stop the thread that receives datagrams: the kernel keeps the port bound while it blocks."""
+    with contextlib.suppress(OSError):  # the call fails, but still wakes the thread
         datagrams.shutdown(socket.SHUT_RDWR)
     thread.join()
 
 
 def is_in(networks: Iterable[str], address: str) -> bool:
-    """Whether an address is that of one machine in these networks, and not of all in one."""
+    """Whether an address is in one of these networks, and is not its broadcast address."""
     client = ipaddress.IPv4Address(address)
     for network in map(ipaddress.IPv4Network, networks):
         has_broadcast = network.prefixlen < 31
@@ -133,14 +139,14 @@ def is_in(networks: Iterable[str], address: str) -> bool:
     return False
 
 
-def _refusal(question: bytes, domain: str) -> bytes | None:
-    """Return the answer to a question for another domain; None for one in this domain.
+def _refusal_if_outside(query: bytes, domain: str) -> bytes | None:
+    """Return a REFUSED response to a query outside this domain; None for a query within it.
 
-    Raises DNSException for what is no question: an answer to it could lead to another one.
+    Raises DNSException if the message is not a query, because responding to it could start a loop.
     """
-    message = dns.message.from_wire(question, question_only=True)
-    is_answer = bool(message.flags & dns.flags.QR)
-    if is_answer or message.opcode() != dns.opcode.QUERY or len(message.question) != 1:
+    message = dns.message.from_wire(query, question_only=True)
+    is_response = bool(message.flags & dns.flags.QR)
+    if is_response or message.opcode() != dns.opcode.QUERY or len(message.question) != 1:
         raise dns.exception.FormError
     if message.question[0].name.is_subdomain(dns.name.from_text(domain)):
         return None

@@ -1,4 +1,4 @@
-"""Downloads in processes of their own, by adapters/http_download.py and adapters/image_archives.py."""
+"""Runs the downloads of http_download.py and image_archives.py in helper processes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from nodeagent.machine.adapters.helper_process import OutOfProcess, ignore
 
 
 class Downloads:
-    """Fulfils `Web`."""
+    """Implements `Web`."""
 
     def __init__(self) -> None:
         self._fetcher = OutOfProcess("nodeagent.machine.adapters.http_download", "WebFetcher")
@@ -22,7 +22,7 @@ class Downloads:
 
 
 class ImageFiles:
-    """Fulfils `Images`."""
+    """Implements `Images`."""
 
     def __init__(self) -> None:
         self._images = OutOfProcess("nodeagent.machine.adapters.image_archives", "Images")

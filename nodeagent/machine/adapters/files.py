@@ -1,15 +1,15 @@
-"""Local files: read whole, written atomically and durably.
+"""Reads local files, and writes them atomically and durably.
 
-A node is killed, reset and cut off from its power at any instant, and goes on from its files. So
-nothing is written in place. What is new is made under a temporary name beside its target, synced to
-the disk, and renamed over it; then the directory is synced, or the rename itself could be lost.
-`replacing` does that for all who write a file, be it a download.
+A node can be killed, reset or lose power at any instant, and continues from its files. So nothing
+is written in place. New content is written under a temporary name in the target's directory, synced
+to the disk, and renamed over the target; then the directory is synced, or the rename itself could
+be lost. `replacing` does that for all code that writes a file, including downloads.
 
-A run that is killed leaves its temporary file. The name is always the same for one target, and the
-next run begins by removing it.
+A run that is killed leaves its temporary file behind. The name is always the same for one target,
+and the next run begins by removing it.
 
-The protocol `Files` in machine/protocols.py says what each method does. What the system refuses is
-raised as HostError.
+The protocol `Files` in machine/protocols.py says what each method does. Errors of the operating
+system are raised as HostError.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from nodeagent.errors import HostError
 
 
 class LocalFiles:
-    """The machine's file system. Directories that are missing are made.
+    """The machine's file system. Missing directories are created.
 
-    Text is UTF-8. Bytes that are not are kept as they are, by `surrogateescape`: the files of other
-    programs are read and written back, too.
+    Text is UTF-8. Invalid bytes are preserved with `surrogateescape`, because the files of other
+    programs are read and written back too.
     """
 
     def read(self, path: Path) -> str | None:
-        with _errors("read", path):
+        with _as_host_error("read", path):
             try:
-                # As bytes: text mode would turn CR LF into LF, and a file kept for its owner into
-                # another one.
+                # Read as bytes: text mode would turn CR LF into LF, and so change the saved copy of
+                # an owner's file.
                 return path.read_bytes().decode("utf-8", "surrogateescape")
             except FileNotFoundError:
                 return None
 
     def exists(self, path: Path) -> bool:
-        with _errors("look at", path):
+        with _as_host_error("inspect", path):
             return path.exists()
 
     def is_private(self, path: Path) -> bool:
-        with _errors("look at", path):
+        with _as_host_error("inspect", path):
             try:
                 file = path.stat()
             except (FileNotFoundError, NotADirectoryError):
@@ -56,7 +56,7 @@ class LocalFiles:
         trusted_owners = {0, os.geteuid()}
         sudo_uid = os.environ.get("SUDO_UID", "")
         if sudo_uid.isdecimal():
-            trusted_owners.add(int(sudo_uid))  # who typed the command may give a file of his own
+            trusted_owners.add(int(sudo_uid))  # the user who ran sudo may pass their own file
         if file.st_uid not in trusted_owners:
             return False
         is_pipe = stat.S_ISFIFO(file.st_mode)  # as a shell's <(…)
@@ -65,7 +65,7 @@ class LocalFiles:
         return file.st_mode & 0o077 == 0
 
     def write(self, path: Path, text: str, mode: int | None) -> None:
-        with _errors("write", path), replacing(path) as (temporary, old):
+        with _as_host_error("write", path), replacing(path) as (temporary, old):
             temporary.write_bytes(text.encode("utf-8", "surrogateescape"))
             if mode is not None:
                 temporary.chmod(mode)
@@ -76,68 +76,68 @@ class LocalFiles:
                 temporary.chmod(0o644)
 
     def remove(self, path: Path) -> None:
-        with _errors("remove", path):
+        with _as_host_error("remove", path):
             path.unlink(missing_ok=True)
 
     def make_private_directory(self, path: Path) -> None:
-        with _errors("make the directory", path):
+        with _as_host_error("make the directory", path):
             if not path.is_dir():
                 _make_directory(path.parent)
                 path.mkdir(mode=0o700)
-                _sync(path.parent)
+                _fsync(path.parent)
 
     def link(self, path: Path, target: Path) -> None:
-        with _errors("link", path):
+        with _as_host_error("link", path):
             _make_directory(path.parent)
-            temporary = _beside(path)
+            temporary = _temporary_path(path)
             temporary.unlink(missing_ok=True)
             temporary.symlink_to(target)
             try:
                 temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)
-            _sync(path.parent)
+            _fsync(path.parent)
 
     def copy_tree(self, source: Path, target: Path, *, for_all: bool = False) -> None:
-        with _errors("copy", source):
+        with _as_host_error("copy", source):
             _make_directory(target.parent)
-            temporary = _beside(target)
+            temporary = _temporary_path(target)
             _remove_tree(temporary)  # of a run that was killed
             try:
                 shutil.copytree(source, temporary)
-                for path in _files_and_directories(temporary):
+                for path in _walk_tree(temporary):
                     if for_all:
-                        _let_all_read(path)
-                    _sync(path)
+                        _make_world_readable(path)
+                    _fsync(path)
                 temporary.rename(target)
             finally:
                 _remove_tree(temporary)
-            _sync(target.parent)
+            _fsync(target.parent)
 
     def move(self, path: Path, target: Path) -> None:
-        with _errors("move", path):
+        with _as_host_error("move", path):
             if not os.path.lexists(path):
                 return
-            if os.path.lexists(target):  # rename(2) would replace a file without a word
+            if os.path.lexists(target):  # rename(2) would silently replace a file
                 raise FileExistsError(errno.EEXIST, f"{target} is there already")
             _make_directory(target.parent)
             path.rename(target)
-            _sync(target.parent)
-            _sync(path.parent)
+            _fsync(target.parent)
+            _fsync(path.parent)
 
     def remove_tree(self, path: Path) -> None:
-        with _errors("remove", path):
+        with _as_host_error("remove", path):
             if path.is_dir() and not path.is_symlink():
                 try:
                     shutil.rmtree(path)
                 except OSError:
                     if not path.is_mount() or os.listdir(path):
-                        raise  # but where something is mounted, the empty place stays
+                        raise  # a mount point that was emptied is not an error
             else:
                 path.unlink(missing_ok=True)
 
     def names(self, directory: Path) -> tuple[str, ...]:
-        with _errors("list", directory):
+        with _as_host_error("list", directory):
             try:
                 names = os.listdir(directory)
             except FileNotFoundError:
@@ -145,28 +145,28 @@ class LocalFiles:
         return tuple(sorted(names))
 
     def free_bytes(self, path: Path) -> int:
-        with _errors("look at", path):
+        with _as_host_error("inspect", path):
             while not path.exists():
                 path = path.parent
             file_system = os.statvfs(path)
-            return file_system.f_bfree * file_system.f_frsize  # root may use the reserve, too
+            return file_system.f_bfree * file_system.f_frsize  # including root's reserved blocks
 
     def compile(self, directory: Path) -> None:
         import compileall
 
-        compileall.compile_dir(directory, quiet=2)  # what cannot be compiled or written stays
+        compileall.compile_dir(directory, quiet=2)  # skips what cannot be compiled or written
 
     def enter(self, root: Path) -> None:
-        with _errors("look into", root):
-            os.chroot(root)  # where links lead as they do in that machine
+        with _as_host_error("chroot into", root):
+            os.chroot(root)  # so that absolute links resolve as they do on that machine
             os.chdir("/")
-        sys.path.clear()  # no module of that machine's is imported
-        os.environ["PATH"] = "/nowhere"  # and no program of it run
+        sys.path.clear()  # so that no module is imported from the image
+        os.environ["PATH"] = "/nowhere"  # and none of its programs is run
 
     def unpack_program(self, archive: Path, path: Path) -> None:
         import zipfile
 
-        with _errors("unpack", archive), replacing(path) as (temporary, _):
+        with _as_host_error("unpack", archive), replacing(path) as (temporary, _):
             if zipfile.is_zipfile(archive):
                 _unzip(archive, path.name, temporary)
             else:
@@ -176,21 +176,21 @@ class LocalFiles:
     @contextlib.contextmanager
     def try_lock(self, path: Path) -> Iterator[bool]:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        with _errors("lock", path):
+        with _as_host_error("lock", path):
             _make_directory(path.parent)
             descriptor = os.open(path, flags, 0o600)
         try:
-            yield _can_lock(descriptor, fcntl.LOCK_EX)
+            yield _try_flock(descriptor, fcntl.LOCK_EX)
         finally:
             os.close(descriptor)
 
     def is_held(self, path: Path) -> bool:
         if not path.exists():
             return False
-        with _errors("look at", path):
+        with _as_host_error("inspect", path):
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                return not _can_lock(descriptor, fcntl.LOCK_SH)
+                return not _try_flock(descriptor, fcntl.LOCK_SH)
             finally:
                 os.close(descriptor)
 
@@ -200,10 +200,10 @@ class LocalFiles:
             wake()
 
 
-def _can_lock(descriptor: int, kind: int) -> bool:
-    """Take a lock of flock(2), LOCK_EX or LOCK_SH, if it is free, and return whether it was.
+def _try_flock(descriptor: int, kind: int) -> bool:
+    """Take a flock(2) lock, LOCK_EX or LOCK_SH, if it is free, and return whether it was.
 
-    The kernel gives it back when the file is closed, by the end of the process at the latest.
+    The kernel releases it when the file is closed, at the latest when the process ends.
     """
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
@@ -213,8 +213,8 @@ def _can_lock(descriptor: int, kind: int) -> bool:
 
 
 @contextlib.contextmanager
-def _errors(operation: str, target: str | Path) -> Iterator[None]:
-    """Raise the system's errors in the block as HostError: `could not OPERATION TARGET`."""
+def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
+    """Raise OSError in the block as HostError: `could not OPERATION TARGET`."""
     try:
         yield
     except OSError as error:
@@ -227,41 +227,42 @@ def _errors(operation: str, target: str | Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def replacing(path: Path, name: str = "") -> Iterator[tuple[Path, os.stat_result | None]]:
-    """Yield an empty file that takes the place of `path` once the block has ended without an error.
+    """Yield an empty file that atomically replaces `path` if the block ends without an error.
 
-    Beside the file's path it yields the state of the old file, None if there is none. The new one
-    has mode 600 unless the block changes it.
+    It yields the file's path, and the stat result of the old file, or None if there is none. The
+    new file has mode 600 unless the block changes it.
 
-    `name` is for files that are made under many paths, as downloads are. With one name for all,
-    each removes what a killed run has left of any other.
+    `name` sets the temporary name, for files that are written under many paths, as downloads are.
+    With one name for all, each removes what a killed run has left behind of any other.
 
-    A symbolic link stays, and what it names is replaced. Raises OSError, for a path that is no
-    plain file, too.
+    A symbolic link stays, and its target is replaced. Raises OSError, also if the path is not a
+    regular file.
     """
-    path = _without_links(path)
+    path = _resolve_trusted_link(path)
     _make_directory(path.parent)
-    old = _plain_file(path)
-    temporary = _beside(path, name)
-    temporary.unlink(missing_ok=True)  # of a run that was killed; its mode may be another
+    old = _stat_regular_file(path)
+    temporary = _temporary_path(path, name)
+    temporary.unlink(missing_ok=True)  # left by a killed run; its mode may differ
     try:
         temporary.touch(mode=0o600, exist_ok=False)
         yield temporary, old
-        _sync(temporary)
+        _fsync(temporary)
         temporary.replace(path)
-        _sync(path.parent)
+        _fsync(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
 
 
-def _without_links(path: Path) -> Path:
-    """Return the path of the file that is to be replaced: what a link names, not the link.
+def _resolve_trusted_link(path: Path) -> Path:
+    """Return the path of the file to replace: the target of a symbolic link, not the link.
 
-    Who made the link wants the file there. But in a directory such as /tmp that may be anybody, and
-    root would overwrite any file for him: there the kernel's own rule holds, protected_symlinks in
-    proc_sys_fs(5).
+    Whoever made the link wants the file there. But in a directory such as /tmp anyone can make a
+    link, and root would overwrite any file for them. So the kernel's own rule applies there:
+    protected_symlinks in proc_sys_fs(5).
     """
     if not path.is_symlink():
-        # Only the directory is resolved: a link that comes to `path` meanwhile is replaced itself.
+        # Only the directory is resolved: a link that appears at `path` meanwhile is itself
+        # replaced.
         return Path(os.path.realpath(path.parent), path.name)
     directory = path.parent.stat()
     mode_of_tmp = stat.S_ISVTX | stat.S_IWOTH
@@ -272,8 +273,8 @@ def _without_links(path: Path) -> Path:
     return Path(os.path.realpath(path))
 
 
-def _plain_file(path: Path) -> os.stat_result | None:
-    """Return the state of a file, None if there is none; raises OSError for anything else."""
+def _stat_regular_file(path: Path) -> os.stat_result | None:
+    """Stat a regular file; None if it does not exist, and OSError for another type of file."""
     try:
         file = path.stat()
     except FileNotFoundError:
@@ -283,14 +284,14 @@ def _plain_file(path: Path) -> os.stat_result | None:
     return file
 
 
-def _beside(path: Path, name: str = "") -> Path:
-    """Return where to make what is to be at `path`: a rename works only on one file system."""
+def _temporary_path(path: Path, name: str = "") -> Path:
+    """Return a temporary path in the same directory, as a rename cannot cross file systems."""
     name = name or path.name
     return path.with_name(f".{name}.nodeagent-new")
 
 
 def _unzip(archive: Path, name: str, target: Path) -> None:
-    """Write the file of this name in a .zip to `target`, which is there already."""
+    """Extract the member of this name from a .zip file to `target`, which already exists."""
     import zipfile
 
     try:
@@ -304,14 +305,14 @@ def _unzip(archive: Path, name: str, target: Path) -> None:
         raise HostError("unpack", archive, error) from error
 
 
-def _files_and_directories(root: Path) -> Iterator[Path]:
+def _walk_tree(root: Path) -> Iterator[Path]:
     """Yield all that is below a directory, and the directory itself."""
     for directory, _, names in os.walk(root):
         for name in (*names, "."):
             yield Path(directory, name)
 
 
-def _let_all_read(path: Path) -> None:
+def _make_world_readable(path: Path) -> None:
     added = 0o755 if path.is_dir() else 0o444
     path.chmod(path.stat().st_mode | added)
 
@@ -326,8 +327,8 @@ def _make_directory(path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True)
 
 
-def _sync(path: Path) -> None:
-    """Have a file's content on the disk, or a directory's names: fsync(2)."""
+def _fsync(path: Path) -> None:
+    """Flush a file's content, or a directory's entries, to the disk: fsync(2)."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

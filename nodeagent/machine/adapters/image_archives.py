@@ -1,9 +1,9 @@
-"""Images as files: pulled from their registries, and opened for the program that they hold.
+"""Pulls images into archive files, and extracts an executable from such a file.
 
-Consul runs without an Engine that could do either. The files are those of `docker save`.
+Consul runs without an Engine that could do either. The files have the format of `docker save`.
 
-`Images` runs in a process of its own (`apart.py`). The libraries that talk to a registry are large,
-and a node that gets its archive from a server does not load them.
+`ImageArchives` runs in a helper process (`helper_process.py`). The libraries for registries are
+large, and a node that gets its archive from a server does not load them.
 """
 
 from __future__ import annotations
@@ -22,28 +22,29 @@ from typing import IO, Any
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.files import replacing
 
-PROGRAM_PATH = "/bin:/usr/bin:/usr/local/bin:/usr/sbin:/usr/local/sbin:/sbin"  # beside the image's
-_ZSTD = b"\x28\xb5\x2f\xfd"  # RFC 8878: what a layer begins with that Python 3.13 cannot read
+# Searched in addition to the image's own PATH.
+PROGRAM_PATH = "/bin:/usr/bin:/usr/local/bin:/usr/sbin:/usr/local/sbin:/sbin"
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"  # RFC 8878; Python 3.13 cannot read such layers
 
 
 class Images:
-    """Fulfils `machine.protocols.Images`."""
+    """Implements `machine.protocols.Images`."""
 
     def id(self, image: str) -> str:
-        from nodeagent.machine.adapters.image_registry import Repository, hex_of, library_errors
+        from nodeagent.machine.adapters.image_registry import Repository, as_os_error, sha256_hex
 
-        with _errors("ask for", image), library_errors():
-            return hex_of(Repository(image).manifest()["config"]["digest"])
+        with _as_host_error("ask for", image), as_os_error():
+            return sha256_hex(Repository(image).manifest()["config"]["digest"])
 
     def pull(self, image: str, archive: Path, alive: Callable[[], None]) -> None:
-        from nodeagent.machine.adapters.image_registry import Repository, hex_of, library_errors
+        from nodeagent.machine.adapters.image_registry import Repository, as_os_error, sha256_hex
 
-        with _errors("pull", image), library_errors(), replacing(archive) as (temporary, _):
+        with _as_host_error("pull", image), as_os_error(), replacing(archive) as (temporary, _):
             repository = Repository(image)
             manifest = repository.manifest()
             blobs = [manifest["config"], *manifest["layers"]]
-            names = [f"{hex_of(blob['digest'])}.tar" for blob in blobs]
-            names[0] = f"{hex_of(manifest['config']['digest'])}.json"
+            names = [f"{sha256_hex(blob['digest'])}.tar" for blob in blobs]
+            names[0] = f"{sha256_hex(manifest['config']['digest'])}.json"
             with tarfile.open(temporary, "w") as file:
                 for name, blob in dict(zip(names, blobs, strict=True)).items():
                     entry = tarfile.TarInfo(name)
@@ -58,21 +59,22 @@ class Images:
                 file.addfile(entry, io.BytesIO(text))
 
     def unpack_program(self, archive: Path, image: str, path: Path) -> str:
-        with _errors("unpack", archive), tarfile.open(archive) as file:
-            [contents] = json.load(_member(file, "manifest.json"))
+        with _as_host_error("unpack", archive), tarfile.open(archive) as file:
+            [contents] = json.load(_open_member(file, "manifest.json"))
             tags = contents["RepoTags"] or []
-            is_named = "@" in image or _short(image) in map(_short, tags)  # `docker save` has tags
+            # `docker save` records only tags, so a reference by digest cannot be checked.
+            is_named = "@" in image or _familiar_name(image) in map(_familiar_name, tags)
             if not is_named:
                 found = ", ".join(tags) or "no named image"
                 raise HostError("unpack", archive, f"it holds {found}, not {image}")
-            config = json.load(_member(file, contents["Config"])).get("config") or {}
+            config = json.load(_open_member(file, contents["Config"])).get("config") or {}
             variables = dict(line.partition("=")[::2] for line in config.get("Env") or ())
             directories = f"{variables.get('PATH', '')}:{PROGRAM_PATH}".split(":")
-            places = {f"{place}/{path.name}".lstrip("/") for place in directories}
+            candidates = {f"{directory}/{path.name}".lstrip("/") for directory in directories}
             with replacing(path) as (temporary, _):
                 if not any(
-                    _copy_program(_member(file, layer), places, temporary)
-                    for layer in reversed(contents["Layers"])  # a later one replaces earlier ones
+                    _copy_program(_open_member(file, layer), candidates, temporary)
+                    for layer in reversed(contents["Layers"])  # later layers override earlier ones
                 ):
                     raise HostError("unpack", archive, f"it has no program {path.name}")
                 temporary.chmod(0o755)
@@ -80,8 +82,8 @@ class Images:
 
 
 @contextlib.contextmanager
-def _errors(operation: str, target: str | Path) -> Iterator[None]:
-    """Raise as HostError what goes wrong in the block, whoever sent or wrote nonsense."""
+def _as_host_error(operation: str, target: str | Path) -> Iterator[None]:
+    """Raise errors in the block as HostError, including those from malformed data."""
     try:
         yield
     except (
@@ -95,12 +97,13 @@ def _errors(operation: str, target: str | Path) -> Iterator[None]:
         raise HostError(operation, target, error) from error
 
 
-def _short(image: str) -> str:
-    """Return an image's name without what Docker takes for granted, and other programs write."""
+def _familiar_name(image: str) -> str:
+    """Return an image's name without the default prefixes, which some programs write out."""
     return image.removeprefix("docker.io/").removeprefix("library/")
 
 
-def _member(file: tarfile.TarFile, name: str) -> IO[bytes]:
+def _open_member(file: tarfile.TarFile, name: str) -> IO[bytes]:
+    """Open a regular file in an archive; raises KeyError or ValueError if there is none."""
     content = file.extractfile(name)
     if content is None:
         raise ValueError(f"{name} in it is no file")
@@ -108,9 +111,9 @@ def _member(file: tarfile.TarFile, name: str) -> IO[bytes]:
 
 
 @contextlib.contextmanager
-def _unpacked(layer: IO[bytes], scratch: Path) -> Iterator[IO[bytes]]:
+def _readable_layer(layer: IO[bytes], scratch: Path) -> Iterator[IO[bytes]]:
     """Yield a layer in a form that tarfile reads; `scratch` is a directory for large files."""
-    is_zstd = layer.read(len(_ZSTD)) == _ZSTD
+    is_zstd = layer.read(len(_ZSTD_MAGIC)) == _ZSTD_MAGIC
     layer.seek(0)
     if not is_zstd:
         yield layer
@@ -126,11 +129,14 @@ def _unpacked(layer: IO[bytes], scratch: Path) -> Iterator[IO[bytes]]:
         yield tree
 
 
-def _copy_program(layer: IO[bytes], places: Collection[str], target: Path) -> bool:
-    """Copy the program at one of these places out of a layer; return False if it has none."""
-    with _unpacked(layer, target.parent) as plain, tarfile.open(fileobj=plain, mode="r|*") as tree:
+def _copy_program(layer: IO[bytes], candidates: Collection[str], target: Path) -> bool:
+    """Copy the file at one of these paths out of a layer; return False if it has none."""
+    with (
+        _readable_layer(layer, target.parent) as plain,
+        tarfile.open(fileobj=plain, mode="r|*") as tree,
+    ):
         for entry in tree:
-            if entry.isfile() and entry.name.removeprefix("./") in places:
+            if entry.isfile() and entry.name.removeprefix("./") in candidates:
                 program: Any = tree.extractfile(entry)
                 with target.open("wb") as file:
                     shutil.copyfileobj(program, file)

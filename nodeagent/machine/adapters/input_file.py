@@ -1,6 +1,6 @@
-"""Files that people give on the command line, as they have them.
+"""Reads the files that are named on the command line.
 
-`-` is standard input. UTF-16 is text, too: PowerShell's `>` writes it.
+`-` is standard input. UTF-16 is accepted as text, because PowerShell's `>` writes it.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ STANDARD_INPUT = Path("-")
 
 
 def name_of(file: Path) -> str:
-    """How messages call the file."""
+    """Return the file's name for messages."""
     return "standard input" if file == STANDARD_INPUT else str(file)
 
 
 def read(file: Path, limit_bytes: int = -1) -> bytes:
-    """Return what the file holds, up to `limit_bytes` where that is not negative; or OSError."""
+    """Return the file's content, up to `limit_bytes` unless that is negative; raises OSError."""
     if file == STANDARD_INPUT:
         return sys.stdin.buffer.read(limit_bytes)
     with file.open("rb") as opened:
@@ -26,14 +26,14 @@ def read(file: Path, limit_bytes: int = -1) -> bytes:
 
 
 def decode(data: bytes) -> str:
-    """Return the text, by its byte-order mark or the zero bytes among its first four.
+    """Decode text whose encoding shows in a byte order mark or in zeros in the first four bytes.
 
-    Raises UnicodeDecodeError where it is neither UTF-8 nor what those tell. Only for formats that
+    The default is UTF-8. Raises UnicodeDecodeError for invalid text. It works only for formats that
     begin with an ASCII character, as YAML and JSON do here.
     """
     return data.decode(json.detect_encoding(data))
 
 
 def is_blank(data: bytes) -> bool:
-    """Whether a file holds zero bytes alone, which a power cut leaves where text was written."""
+    """Whether a file has only zero bytes, as a power cut can leave a newly written one."""
     return bool(data) and not data.strip(b"\0")

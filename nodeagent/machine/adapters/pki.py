@@ -1,12 +1,12 @@
-"""The adapter behind `Pki`: keys and certificates, by the `cryptography` library.
+"""Implements `Pki`, keys and certificates, with the `cryptography` library.
 
-A seed of 32 bytes is all there is to keep of a key that several nodes must have: HKDF derives any
-number of keys from it. So every server holds the CA's private key without a file for it, and issues
-certificates alone. Keys that belong to one node are made at random.
+Of keys that several nodes must have, only a seed of 32 bytes is stored: HKDF derives any number of
+keys from it. So every server has the CA's private key without a file for it, and can issue
+certificates by itself. Keys that belong to one node are random.
 
-What derives from a seed, and the CA's certificate, have to come out the same to the byte on every
-node and in every later version. So nothing may change of what they are made of: curve, names of
-purposes, order of extensions.
+Derived keys and the CA's certificate have to be the same, byte for byte, on every node and in every
+later version. So their inputs must never change: the curve, the names of purposes, and the order of
+extensions.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Certificate
 
-CURVE = ec.SECP256R1()  # what every TLS of the last ten years speaks, Consul 1.8's included
+CURVE = ec.SECP256R1()  # supported by all TLS of the last ten years, and by Consul 1.8
 # SEC 2, 2.4.2: the order of the curve's group; private keys are 1 to N - 1.
 ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 # RFC 9180 (HPKE), for what workers send to the servers through Consul's KV, where others can read.
 SEALING = Suite(KEM.P256, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 SEED_BYTES = 32
-COMMON_NAME_CHARACTERS = 64  # RFC 5280, appendix A.1: ub-common-name
+MAX_COMMON_NAME_CHARACTERS = 64  # RFC 5280, appendix A.1: ub-common-name
 _PEM = serialization.Encoding.PEM
-_DAMAGED = (  # what the library raises for a certificate, a request or a key that was damaged
+_PARSE_ERRORS = (  # what the library raises for a certificate, a request or a key that was damaged
     ValueError,
     UnsupportedAlgorithm,
     x509.DuplicateExtension,
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
-# Clocks differ: what is issued now is valid on a machine that is an hour behind. SwarmKit's
-# figure (ca/certificates.go, CertBackdate), as is the next (RootCAExpiration).
+# Clocks differ, so a new certificate is also valid on a machine that is an hour behind. This value
+# is SwarmKit's (ca/certificates.go, CertBackdate), as is the next (RootCAExpiration).
 BACKDATE = datetime.timedelta(hours=1)
 CA_LIFETIME = datetime.timedelta(days=20 * 365)
 
 
 class LocalPki:
-    """Computes with keys; touches nothing outside but the system's source of randomness.
+    """Does the cryptography; it uses nothing outside but the system's source of randomness.
 
-    Certificates and requests go in and out as PEM texts, times as seconds since 1970. `Pki` in
+    Certificates and signing requests are PEM texts, and times are seconds since 1970. `Pki` in
     machine/protocols.py says what each method is for.
     """
 
@@ -61,7 +61,7 @@ class LocalPki:
         return Secret(base64.b64encode(random_bytes).decode())
 
     def derive(self, seed: Secret, purpose: str, size_bytes: int = 32) -> bytes:
-        # `info` keeps what is derived for one purpose apart from all others (RFC 5869, 3.2).
+        # `info` separates the keys of different purposes (RFC 5869, 3.2).
         info = f"nodeagent 1 {purpose}".encode()
         kdf = HKDF(hashes.SHA256(), size_bytes, salt=None, info=info)
         seed_bytes = base64.b64decode(seed.reveal())
@@ -72,37 +72,36 @@ class LocalPki:
     def authority(self, seed: Secret, now: float, name: str = "nodeagent cluster CA") -> str:
         key = self._authority_key(seed)
         public_key = key.public_key()
-        subject = _name(name)
-        # It derives, too, as a random one would differ from server to server. The 1 keeps it
-        # positive, and 16 bytes are below the 20 that are allowed (RFC 5280, 4.1.2.2).
+        subject = _x509_name(name)
+        # The serial number is derived too, because a random one would differ between servers.
+        # Adding 1 keeps it positive, and 16 bytes are below the limit of 20 (RFC 5280, 4.1.2.2).
         serial_bytes = self.derive(seed, "serial", 16)
         serial = int.from_bytes(serial_bytes, "big") + 1
-        end = _time(now) + CA_LIFETIME
+        end = _utc_time(now) + CA_LIFETIME
         constraints = x509.BasicConstraints(ca=True, path_length=0)
-        # By this OpenSSL tells two CAs of one name apart, while one replaces the other.
+        # OpenSSL uses this to distinguish two CAs of the same name during a rotation.
         key_id = x509.SubjectKeyIdentifier.from_public_key(public_key)
         builder = (
-            _builder(subject, subject, public_key, end, now)
+            _base_builder(subject, subject, public_key, end, now)
             .serial_number(serial)
             .add_extension(constraints, critical=True)
             .add_extension(key_id, critical=False)
-            .add_extension(_usage(signs_certificates=True), critical=True)
+            .add_extension(_key_usage(signs_certificates=True), critical=True)
         )
-        return _signed(builder, key)
+        return _sign_to_pem(builder, key)
 
     def matches(self, seed: Secret, authority: str) -> bool:
         key = self._authority_key(seed)
-        return _read(authority).public_key() == key.public_key()
+        return _load_certificate(authority).public_key() == key.public_key()
 
     def _authority_key(self, seed: Secret) -> ec.EllipticCurvePrivateKey:
-        # 16 bytes more than the order has: what is lost of uniformity is below 2^-128
-        # (FIPS 186-5, A.2.1).
+        # With 16 bytes more than the order has, the bias is below 2^-128 (FIPS 186-5, A.2.1).
         number_bytes = self.derive(seed, "ca", 48)
         number = int.from_bytes(number_bytes, "big")
         private_value = number % (ORDER - 1) + 1
         return ec.derive_private_key(private_value, CURVE)
 
-    # -- what the CA signs
+    # -- issuing certificates
 
     def issue(
         self,
@@ -114,7 +113,8 @@ class LocalPki:
         addresses: tuple[str, ...] = (),
     ) -> Secret:
         key = ec.generate_private_key(CURVE)
-        # The workers' certificate has neither: with it nobody can pass for a server of Consul.
+        # The workers' certificate has no addresses and no server name, so it cannot be used to
+        # impersonate a Consul server.
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if addresses or names[0].startswith("server."):
             uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
@@ -132,7 +132,7 @@ class LocalPki:
 
     def request(self, name: str) -> Secret:
         key = ec.generate_private_key(CURVE)
-        builder = x509.CertificateSigningRequestBuilder().subject_name(_name(name))
+        builder = x509.CertificateSigningRequestBuilder().subject_name(_x509_name(name))
         request = builder.sign(key, hashes.SHA256())
         request_pem = request.public_bytes(_PEM).decode()
         return Secret(_private_pem(key) + request_pem)
@@ -143,9 +143,9 @@ class LocalPki:
             key = request.public_key()
             if not isinstance(key, ec.EllipticCurvePublicKey):
                 return False
-            # Its signature has to be by the key that it is for.
+            # It must be signed with the key that it is for.
             return key.curve.name == CURVE.name and request.is_signature_valid
-        except (*_DAMAGED, InvalidSignature, TypeError):
+        except (*_PARSE_ERRORS, InvalidSignature, TypeError):
             return False
 
     def sign(
@@ -158,7 +158,7 @@ class LocalPki:
         lifetime_s: float,
         now: float,
     ) -> str:
-        # Only the key is taken from the request: what it says about its sender may be a lie.
+        # Only the key is taken from the request: what it claims about its sender may be false.
         signing_request = x509.load_pem_x509_csr(request.encode())
         key = signing_request.public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
@@ -185,56 +185,56 @@ class LocalPki:
         lifetime_s: float,
         now: float,
     ) -> str:
-        """Sign a certificate for `key`, which ends with the CA's own at the latest."""
-        ca = _read(authority)
+        """Sign a certificate for `key`; it expires no later than the CA's own."""
+        ca = _load_certificate(authority)
         ca_key = self._authority_key(seed)
         ca_end = ca.not_valid_after_utc
-        if _time(now) >= ca_end:
+        if _utc_time(now) >= ca_end:
             raise HostError("issue", "a certificate", "the CA's own has expired, by this clock")
-        end = _time(now) + datetime.timedelta(seconds=lifetime_s)
-        subject = _subject(names[0])
+        end = _utc_time(now) + datetime.timedelta(seconds=lifetime_s)
+        subject = _subject_for_dns_name(names[0])
         constraints = x509.BasicConstraints(ca=False, path_length=None)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
         builder = (
-            _builder(subject, ca.subject, key, min(end, ca_end), now)
+            _base_builder(subject, ca.subject, key, min(end, ca_end), now)
             .serial_number(x509.random_serial_number())
             .add_extension(constraints, critical=True)
-            .add_extension(_usage(signs_certificates=False), critical=True)
+            .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(_alternative_names(names, addresses), critical=False)
             .add_extension(issuer, critical=False)
         )
-        return _signed(builder, ca_key)
+        return _sign_to_pem(builder, ca_key)
 
-    # -- what others have made
+    # -- reading and verifying certificates
 
     def certificates(self, pem: str) -> tuple[Certificate, ...]:
         try:
             certificates = x509.load_pem_x509_certificates(pem.encode())
-            return tuple(_fields(certificate) for certificate in certificates)
-        except _DAMAGED as error:
+            return tuple(_describe_certificate(certificate) for certificate in certificates)
+        except _PARSE_ERRORS as error:
             raise HostError("read", "a certificate", "it is not one in PEM form") from error
 
     def is_signed(self, certificate: str, authority: str) -> bool:
-        # Says nothing about times: `Certificate.validity` does.
-        signed = _read(certificate)
+        # This does not check the validity period: `Certificate.validity` does.
+        signed = _load_certificate(certificate)
         try:
-            signed.verify_directly_issued_by(_read(authority))
-        except (InvalidSignature, ValueError):  # ValueError: the issuer's name is another
+            signed.verify_directly_issued_by(_load_certificate(authority))
+        except (InvalidSignature, ValueError):  # ValueError: the issuer's name differs
             return False
         return True
 
     def is_pair(self, pem: str) -> bool:
         try:
             key = serialization.load_pem_private_key(pem.encode(), password=None)
-            return _read(pem).public_key() == key.public_key()
-        except (*_DAMAGED, TypeError):  # TypeError: it asks for a password
+            return _load_certificate(pem).public_key() == key.public_key()
+        except (*_PARSE_ERRORS, TypeError):  # TypeError: the key is encrypted
             return False
 
-    # -- what only the servers can read
+    # -- encryption for the servers
 
     def seal(self, authority: str, text: Secret) -> str:
-        key = _read(authority).public_key()
+        key = _load_certificate(authority).public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
         plain_bytes = text.reveal().encode()
         sealed = SEALING.encrypt(plain_bytes, key)
@@ -249,31 +249,31 @@ class LocalPki:
             return None
 
 
-def _read(pem: str) -> x509.Certificate:
-    """The first certificate in a text; raises one of _DAMAGED."""
+def _load_certificate(pem: str) -> x509.Certificate:
+    """Return the first certificate in a text; raises one of _PARSE_ERRORS."""
     return x509.load_pem_x509_certificate(pem.encode())
 
 
-def _name(common_name: str) -> x509.Name:
+def _x509_name(common_name: str) -> x509.Name:
     attribute = x509.NameAttribute(NameOID.COMMON_NAME, common_name)
     return x509.Name([attribute])
 
 
-def _subject(name: str) -> x509.Name:
-    """The subject of a certificate for a DNS name: its first label, if all of it is too long.
+def _subject_for_dns_name(name: str) -> x509.Name:
+    """Return the subject for a DNS name: the name, or its first label if that is too long.
 
-    Clients compare the alternative names, which hold the whole name.
+    Clients check the alternative names, which hold the whole name.
     """
-    if len(name) > COMMON_NAME_CHARACTERS:
+    if len(name) > MAX_COMMON_NAME_CHARACTERS:
         first_label = name.partition(".")[0]
-        return _name(first_label)
-    return _name(name)
+        return _x509_name(first_label)
+    return _x509_name(name)
 
 
 def _alternative_names(
     names: tuple[str, ...], addresses: tuple[str, ...]
 ) -> x509.SubjectAlternativeName:
-    """The names and addresses that clients compare with where they have connected to."""
+    """Return the extension with the names and addresses that clients verify."""
     alternative_names: list[x509.GeneralName] = []
     for name in names:
         alternative_names.append(x509.DNSName(name))
@@ -283,31 +283,31 @@ def _alternative_names(
     return x509.SubjectAlternativeName(alternative_names)
 
 
-def _time(now: float) -> datetime.datetime:
-    """Certificates have whole seconds."""
+def _utc_time(now: float) -> datetime.datetime:
+    """Return a time in UTC, in whole seconds as certificates have it."""
     return datetime.datetime.fromtimestamp(int(now), datetime.timezone.utc)
 
 
-def _builder(
+def _base_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
     end: datetime.datetime,
     now: float,
 ) -> x509.CertificateBuilder:
-    """What all certificates have: whom they name, for which key, and from when to when."""
+    """Return a builder with what all certificates have: subject, issuer, key and validity."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
-        .not_valid_before(_time(now) - BACKDATE)
+        .not_valid_before(_utc_time(now) - BACKDATE)
         .not_valid_after(end)
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
-    """A CA's key is for signing certificates alone, any other key for TLS handshakes alone."""
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    """Return the key usage: only signing certificates for a CA, else only TLS handshakes."""
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -321,8 +321,8 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _signed(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey) -> str:
-    """The certificate in PEM; the same text for the same content, by RFC 6979."""
+def _sign_to_pem(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey) -> str:
+    """Sign a certificate and return it in PEM; the signature is deterministic (RFC 6979)."""
     certificate = builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True)
     return certificate.public_bytes(_PEM).decode()
 
@@ -336,9 +336,9 @@ def _private_pem(key: ec.EllipticCurvePrivateKey) -> str:
     return pem.decode()
 
 
-def _fields(certificate: x509.Certificate) -> Certificate:
-    """What the rest of the program knows of a certificate; raises one of _DAMAGED."""
-    # The library reads the key only when it is asked for, and it may be damaged.
+def _describe_certificate(certificate: x509.Certificate) -> Certificate:
+    """Return the fields that the rest of the program uses; raises one of _PARSE_ERRORS."""
+    # The library parses the key only on access, and it may be damaged.
     public_key = certificate.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
@@ -350,7 +350,7 @@ def _fields(certificate: x509.Certificate) -> Certificate:
         names = tuple(alternative_names.get_values_for_type(x509.DNSName))
         ip_addresses = alternative_names.get_values_for_type(x509.IPAddress)
         addresses = tuple(str(address) for address in ip_addresses)
-    except x509.ExtensionNotFound:  # as in a CA's
+    except x509.ExtensionNotFound:  # as in a CA's certificate
         pass
     return Certificate(
         names=names,

@@ -1,11 +1,11 @@
-"""A manager's files below `<data-root>/swarm`: read while it runs, and written for a new one.
+"""Reads a running manager's Raft state below `<data-root>/swarm`, and writes it for a new one.
 
-The Swarm's state is its newest snapshot and the entries of the log behind that. Each entry is one
-transaction, so wherever the reading ends, it ends at a state that the Swarm has had.
+The Swarm's state is its newest snapshot plus the later entries of the write-ahead log (WAL). Each
+entry is one transaction, so wherever reading stops, the result is a state that the Swarm has had.
 
 The formats are etcd's (server/storage/wal, server/etcdserver/api/snap) with swarmkit's encryption
-(manager/state/raft/storage, manager/deks.go). docs/decisions/0024 says why they are not copied.
-All functions raise OSError and ValueError.
+(manager/state/raft/storage, manager/deks.go). docs/decisions/0024 says why the files are not simply
+copied. All functions raise OSError and ValueError.
 """
 
 from __future__ import annotations
@@ -33,39 +33,39 @@ from nodeagent.machine.adapters.files import replacing
 from nodeagent.machine.adapters.pki import BACKDATE, CURVE
 from nodeagent.machine.swarm_store import SwarmStore
 
-_LOG = Path("raft/wal-v3-encrypted")
+_WAL = Path("raft/wal-v3-encrypted")
 _SNAPSHOTS = Path("raft/snap-v3-encrypted")
-_KEY = Path("certificates/swarm-node.key")  # its headers have the keys of the log
+_KEY = Path("certificates/swarm-node.key")  # its PEM headers have the WAL's keys
 _CERTIFICATE = Path("certificates/swarm-node.crt")
 _AUTHORITY = Path("certificates/swarm-root-ca.crt")
 
 _METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5  # types of the log's records
 _PLAIN, _SECRETBOX = 0, 1  # `MaybeEncryptedRecord.Algorithm`
-_LENGTH_BITS = 56  # of a frame's first eight bytes; those above them count its padding
+_LENGTH_BITS = 56  # of a frame's first eight bytes; the higher bits count its padding
 _MAX_RECORD_BYTES = 1 << 27  # swarmkit's transactions have 1.5 MB at most
-_LIFETIME = datetime.timedelta(days=90)  # swarmkit's default; the Engine renews it
+_CERTIFICATE_LIFETIME = datetime.timedelta(days=90)  # swarmkit's default; the Engine renews it
 _NODE_ID_CHARACTERS = 25
 
 
 def read(directory: Path, unlock_key: str) -> SwarmStore:
     """Return the Swarm's state; `unlock_key` is "" without autolock.
 
-    A manager that is at work can make it fail: by a new snapshot, or half an entry.
+    It can fail while the manager is writing a new snapshot or an entry.
     """
-    keys = _keys_of_log((directory / _KEY).read_text("ascii"), unlock_key)
+    keys = _wal_keys((directory / _KEY).read_text("ascii"), unlock_key)
     store = _newest_snapshot(directory, keys)
     entries: list[bytes] = []
-    for entry in _entries(directory, store.index):
+    for entry in _read_wal_entries(directory, store.index):
         position = protobuf.number(entry, 3) - store.index - 1
         if position > len(entries):
             raise ValueError("entries are missing in it")
-        # An index that comes again is a new leader's, and takes back all from there on.
+        # A repeated index is from a new leader, and overwrites all entries from there on.
         del entries[max(position, 0) :]
         if position >= 0:
             entries.append(entry)
     for entry in entries:
-        is_about_members = protobuf.number(entry, 1) != 0
-        if not is_about_members:
+        is_membership_change = protobuf.number(entry, 1) != 0
+        if not is_membership_change:
             store.apply(_decrypt(protobuf.part(entry, 4), keys))
     if entries:
         store.index = protobuf.number(entries[-1], 3)
@@ -73,8 +73,8 @@ def read(directory: Path, unlock_key: str) -> SwarmStore:
     return store
 
 
-def _keys_of_log(key_file: str, unlock_key: str) -> list[bytes]:
-    """There are two while the manager changes from one to the next."""
+def _wal_keys(key_file: str, unlock_key: str) -> list[bytes]:
+    """Return the WAL's encryption keys; there are two while the manager rotates them."""
     outer_keys = []
     if unlock_key:
         outer_keys.append(base64.b64decode(unlock_key.removeprefix("SWMKEY-1-") + "=="))
@@ -107,19 +107,19 @@ def _newest_snapshot(directory: Path, keys: Sequence[bytes]) -> SwarmStore:
     return SwarmStore.parse(index, term, protobuf.part(content, 3))
 
 
-def _entries(directory: Path, after_index: int) -> Iterator[bytes]:
-    """Yield the entries of the log's files that reach beyond an index."""
-    files = sorted((directory / _LOG).glob("*.wal"))  # NUMBER-FIRST_INDEX.wal
+def _read_wal_entries(directory: Path, after_index: int) -> Iterator[bytes]:
+    """Yield the entries of those WAL files that have entries after an index."""
+    files = sorted((directory / _WAL).glob("*.wal"))  # NUMBER-FIRST_INDEX.wal
     while len(files) > 1 and int(files[1].stem.partition("-")[2], 16) <= after_index:
         del files[0]
     for path in files:
-        for record in _records(path):
+        for record in _read_wal_records(path):
             if protobuf.number(record, 1) == _ENTRY:
                 yield protobuf.part(record, 3)
 
 
-def _records(path: Path) -> Iterator[bytes]:
-    """Yield a file's records up to the zeros that it was made of."""
+def _read_wal_records(path: Path) -> Iterator[bytes]:
+    """Yield the records of a WAL file, up to the zeros that it was preallocated with."""
     with path.open("rb") as file:
         while frame := int.from_bytes(file.read(8), "little"):
             size = frame & ((1 << _LENGTH_BITS) - 1)
@@ -129,25 +129,25 @@ def _records(path: Path) -> Iterator[bytes]:
             file.read(frame >> _LENGTH_BITS & 7)
 
 
-def write(directory: Path, store: SwarmStore, place: str) -> None:
-    """Write the files of a new manager at `place` (ip:port), which is the only one of its Swarm.
+def write(directory: Path, store: SwarmStore, endpoint: str) -> None:
+    """Write the files of a new manager at `endpoint` (ip:port), the only one of its Swarm.
 
-    What an earlier call has left is replaced.
+    Files from an earlier call are replaced.
     """
     characters = string.ascii_lowercase + string.digits
     node_id = "".join(secrets.choice(characters) for _ in range(_NODE_ID_CHARACTERS))
     store = store.with_manager(node_id, int(time.time())).with_lamport_clock_advanced()
     raft_id = secrets.randbits(62) + 1
-    log_key = secrets.token_bytes(SecretBox.KEY_SIZE)
-    member = protobuf.message((1, raft_id), (2, node_id.encode()), (3, place.encode()))
+    wal_key = secrets.token_bytes(SecretBox.KEY_SIZE)
+    member = protobuf.message((1, raft_id), (2, node_id.encode()), (3, endpoint.encode()))
     voters = protobuf.message((1, raft_id))
     certificate, key = _manager_certificate(store, node_id)
-    header = base64.b64encode(protobuf.message((2, log_key)))
+    header = base64.b64encode(protobuf.message((2, wal_key)))
     first_line, _, rest = key.partition(b"\n")
     snapshot_name = f"{store.term:016x}-{store.index:016x}.snap"
     files = {
-        _SNAPSHOTS / snapshot_name: _snapshot(store, member, voters, log_key),
-        _LOG / f"{0:016x}-{0:016x}.wal": _log(store, member, voters, log_key),
+        _SNAPSHOTS / snapshot_name: _encode_snapshot(store, member, voters, wal_key),
+        _WAL / f"{0:016x}-{0:016x}.wal": _encode_wal(store, member, voters, wal_key),
         _AUTHORITY: store.authority[0],
         _CERTIFICATE: certificate,
         _KEY: b"%s\nkek-version: 0\nraft-dek: %s\n\n%s" % (first_line, header, rest),
@@ -156,14 +156,14 @@ def write(directory: Path, store: SwarmStore, place: str) -> None:
         if (directory / name).exists():
             shutil.rmtree(directory / name)
         (directory / name).mkdir(0o700, parents=True)
-    (directory / "state.json").unlink(missing_ok=True)  # where other managers were
+    (directory / "state.json").unlink(missing_ok=True)  # it lists the former managers
     for path, content in files.items():
         (directory / path).parent.mkdir(0o700, exist_ok=True)
         with replacing(directory / path) as (temporary, _):
             temporary.write_bytes(content)
 
 
-def _snapshot(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
+def _encode_snapshot(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
     content = protobuf.message((2, protobuf.message((1, member))), (3, store.dump()))
     metadata = protobuf.message((1, voters), (2, store.index), (3, store.term))
     snapshot = protobuf.message((1, _encrypt(content, key)), (2, metadata))
@@ -175,10 +175,11 @@ def _encrypt(data: bytes, key: bytes) -> bytes:
     return protobuf.message((1, _SECRETBOX), (2, box.ciphertext), (3, box.nonce))
 
 
-def _log(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
-    """Return a log that names the snapshot, and has an empty entry behind it.
+def _encode_wal(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
+    """Return a WAL that refers to the snapshot, and has an empty entry after it.
 
-    Without one the manager would wait 10 to 20 s before it elects itself (`campaignWhenAble`).
+    Without that entry the manager would wait 10 to 20 s before it elects itself
+    (`campaignWhenAble`).
     """
     entry = protobuf.message((1, 0), (2, store.term), (3, store.index + 1), (4, _encrypt(b"", key)))
     records = (
@@ -211,7 +212,7 @@ def _crc_table() -> list[int]:
 
 
 def _crc32c(data: bytes, crc: int = 0) -> int:
-    """Go on with a CRC-32C (RFC 3720, B.4)."""
+    """Return the CRC-32C of `data`, continuing from `crc` (RFC 3720, B.4)."""
     table = _crc_table()
     crc ^= 0xFFFFFFFF
     for byte in data:
@@ -241,7 +242,7 @@ def _manager_certificate(store: SwarmStore, node_id: str) -> tuple[bytes, bytes]
         public_key=key.public_key(),
         serial_number=x509.random_serial_number(),
         not_valid_before=now - BACKDATE,
-        not_valid_after=now + _LIFETIME,
+        not_valid_after=now + _CERTIFICATE_LIFETIME,
     )
     builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)

@@ -1,9 +1,9 @@
-"""The standard streams, in whatever state and locale a caller leaves them.
+"""Prepares the standard streams, whatever their state and the locale.
 
-cli.py prepares them before anything is printed, and asks here whether an error is one of writing to
-standard output: that is no bug, and has a sentence of its own.
+cli.py calls this before anything is printed. It also checks here whether an error came from writing
+to standard output: that is not a bug, and has its own message.
 
-Here text leaves the program, so this is where it loses what a terminal would obey.
+All text leaves the program through these streams, so this is where control characters are removed.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from typing import Any, TextIO
 
 from nodeagent.machine.terminal_text import readable
 
-# How each is opened in place of one that was closed. Output fails then when it is written, and not
-# before: `nodeagent apply >&-` can do its work.
+# How each stream is opened if it was closed. Output then fails only when it is written, so
+# `nodeagent apply >&-` can do its work.
 _MODES = {
     "stdin": ("r", os.O_RDONLY),
     "stdout": ("w", os.O_RDONLY),
     "stderr": ("w", os.O_WRONLY),
 }
-# write(2). Errors of files and sockets are the adapters' own, and leave them as HostErrors.
-_ERRORS_OF_WRITING = (
+# See write(2). Errors of other files and of sockets do not get here: the adapters raise them as
+# HostError.
+_WRITE_ERRORS = (
     errno.EBADF,  # the stream was closed
     errno.EDQUOT,  # the user's quota is used up
     errno.EFBIG,  # no larger file is allowed
@@ -35,14 +36,14 @@ _ERRORS_OF_WRITING = (
 
 
 def prepare() -> None:
-    """Open the streams that are closed, and write UTF-8 wherever no terminal shows it.
+    """Open the streams that are closed, and write UTF-8 unless the output is a terminal.
 
-    What goes to a file or a pipe is for machines, which read UTF-8 whatever the locale here is:
-    cloud-init refuses user-data in Latin-1. A terminal gets its own encoding. Either gets text that
-    is `readable` alone, because what goes to a pipe may be shown in the end.
+    Output to a file or a pipe is read by programs, which expect UTF-8 whatever the locale is here:
+    cloud-init rejects user-data in Latin-1. A terminal gets its own encoding. Both get only
+    sanitized text, because what goes to a pipe may be displayed in the end.
     """
     for descriptor, name in enumerate(_MODES):
-        if getattr(sys, name) is None:  # as Python has it for a descriptor that is closed
+        if getattr(sys, name) is None:  # Python's value for a closed descriptor
             _reopen(descriptor, name)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -50,12 +51,12 @@ def prepare() -> None:
             stream.reconfigure(errors="backslashreplace", **encoding)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if not isinstance(stream, _Readable):
-            setattr(sys, name, _Readable(stream))
+        if not isinstance(stream, _SanitizedStream):
+            setattr(sys, name, _SanitizedStream(stream))
 
 
-class _Readable:
-    """A stream to which only `readable` text gets; all else is the stream's own."""
+class _SanitizedStream:
+    """Wraps a stream and sanitizes the text that is written; all else is passed through."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -83,11 +84,11 @@ def _reopen(descriptor: int, name: str) -> None:
 
 
 def is_full(error: OSError) -> bool:
-    """Whether this is what writing to standard output raises when nothing goes there any more."""
-    return error.filename is None and error.errno in _ERRORS_OF_WRITING
+    """Whether this error is from writing to a standard output that is closed, full or failing."""
+    return error.filename is None and error.errno in _WRITE_ERRORS
 
 
 def drop_output() -> None:
-    """Let what is held back go nowhere, so that Python does not fail on it when it ends."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
+    """Send buffered output to /dev/null, so that Python does not fail to flush it at exit."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, sys.stdout.fileno())

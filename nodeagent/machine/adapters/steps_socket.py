@@ -1,7 +1,7 @@
-"""Sockets at which the running agent tells `diagnose` and `plan` of its steps.
+"""The sockets on which the running agent reports its steps to `diagnose` and `plan`.
 
-The agent has loaded all that it takes to ask them, which costs a new process more than the rest of
-these commands. An answer has one line for each step, a JSON object, between HERE and END.
+The agent has already imported the steps, which would cost a new process more than the rest of these
+commands. A response has one line for each step, a JSON object, between BEGIN and END.
 """
 
 from __future__ import annotations
@@ -17,67 +17,67 @@ from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
 
-HERE = b"looking\n"  # sent at once: whoever does not see it soon looks for himself
+BEGIN = b"looking\n"  # sent at once; a client that gets none observes the steps itself
 END = b"end\n"
-HERE_S = 0.2  # an agent that is stopped by a signal takes the call, and says nothing
-LINE_S = 20.0  # for each line: an Engine whose Swarm has no leader answers as late as that
+BEGIN_TIMEOUT_S = 0.2  # an agent stopped by a signal accepts connections, and sends nothing
+LINE_TIMEOUT_S = 20.0  # an Engine whose Swarm has no leader takes this long to respond
 
 Tell = Callable[[JsonObject], object]  # is called for each step
-Look = Callable[[Tell], object]  # asks the steps
+ObserveSteps = Callable[[Tell], object]  # observes the steps, and reports each
 
 
-def serve(path: Path, look: Look) -> None:
-    """Answer by `look` whoever connects, one at a time, in a thread that ends with the process.
+def serve(path: Path, observe: ObserveSteps) -> None:
+    """Serve clients one at a time with `observe`, in a daemon thread.
 
-    Only root can connect. Raises HostError when there can be no socket at `path`.
+    Only root can connect. Raises HostError when the socket cannot be created at `path`.
     """
     listener = socket.socket(socket.AF_UNIX)
     try:
-        path.unlink(missing_ok=True)  # that of an earlier agent
+        path.unlink(missing_ok=True)  # left by an earlier agent
         listener.bind(str(path))
         path.chmod(0o600)
         listener.listen()
     except OSError as error:
         listener.close()
         raise HostError("listen at", path, error) from error
-    thread = threading.Thread(target=_answer_all, args=(listener, look), name=path.name)
+    thread = threading.Thread(target=_serve_clients, args=(listener, observe), name=path.name)
     thread.daemon = True
     thread.start()
 
 
-def _answer_all(listener: socket.socket, look: Look) -> None:
+def _serve_clients(listener: socket.socket, observe: ObserveSteps) -> None:
     while True:
         connection, _ = listener.accept()
-        # Who asked has gone, or looks for himself, and meets the same error.
+        # Either the client has gone, or it observes the steps itself and gets the same error.
         with connection, contextlib.suppress(OSError, NodeagentError):
-            connection.settimeout(LINE_S)
-            _answer(connection, look)
+            connection.settimeout(LINE_TIMEOUT_S)
+            _send_report(connection, observe)
 
 
-def _answer(connection: socket.socket, look: Look) -> None:
-    def tell(row: JsonObject) -> None:
-        line = json.dumps(row) + "\n"
+def _send_report(connection: socket.socket, observe: ObserveSteps) -> None:
+    def send_step(step: JsonObject) -> None:
+        line = json.dumps(step) + "\n"
         connection.sendall(line.encode())
 
-    connection.sendall(HERE)
-    look(tell)
+    connection.sendall(BEGIN)
+    observe(send_step)
     connection.sendall(END)
 
 
-def ask(path: Path, tell: Tell) -> bool:
-    """Pass on what the agent says of its steps; return whether that was all of it.
+def ask(path: Path, on_step: Tell) -> bool:
+    """Pass each step that the agent reports to `on_step`; return whether the report was complete.
 
-    It is not where no agent runs, and where it is ended meanwhile.
+    It is incomplete if no agent is running, or if the agent exits meanwhile.
     """
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(HERE_S)
+        connection.settimeout(BEGIN_TIMEOUT_S)
         connection.connect(str(path))
-        with connection.makefile("rb") as answer:
-            if answer.readline() != HERE:
+        with connection.makefile("rb") as response:
+            if response.readline() != BEGIN:
                 return False
-            connection.settimeout(LINE_S)
-            for line in answer:
+            connection.settimeout(LINE_TIMEOUT_S)
+            for line in response:
                 if line == END:
                     return True
-                tell(json_text.parse(line))
+                on_step(json_text.parse(line))
     return False

@@ -1,7 +1,7 @@
-"""Programs of this machine, run to their end.
+"""Runs local programs and returns their output.
 
-The other adapters start systemctl, ip and the like by this one function, so that every program has
-a time-out and fails in the same way.
+The other adapters start systemctl, ip and the like with `run`, so that every program has a timeout
+and fails in the same way.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ import threading
 
 from nodeagent.errors import HostError
 
-TIMEOUT_S = 10  # for a program that only asks or tells; pass more to one that waits
+TIMEOUT_S = 10  # for a program that returns at once; pass more for one that waits
 
-_asking_version = threading.Lock()
+_version_lock = threading.Lock()
 
 
 def run(*command: str, timeout_s: float = TIMEOUT_S) -> str:
     """Run a program and return what it wrote to standard output.
 
-    Raises HostError if it is not there, does not end in time or fails; then with the first line of
-    its message. There is nothing on standard input: a program that asks a question does not wait.
+    Raises HostError if it is not installed, times out or fails; in the last case with the first
+    line of its error message. Standard input is empty, so a program that prompts does not wait.
     """
     operation = f"run {' '.join(command[:2])} for"  # as in `run systemctl start for`
     target = command[-1]
@@ -49,18 +49,18 @@ def run(*command: str, timeout_s: float = TIMEOUT_S) -> str:
 
 
 def version_output(program: str) -> str:
-    """Return what a program prints for --version, without asking the same file twice.
+    """Return what a program prints for --version; the result is cached until the file changes.
 
-    Some need a tenth of a second of a processor for it. Raises HostError as `run` does.
+    Some programs need a tenth of a second of processor time for it. Raises HostError as `run` does.
     """
     try:
         file = os.stat(program)
     except OSError as error:
         raise HostError("ask for its version", program, error) from error
-    with _asking_version:
-        return _version_output(program, file.st_mtime_ns, file.st_ino)
+    with _version_lock:
+        return _cached_version_output(program, file.st_mtime_ns, file.st_ino)
 
 
 @functools.lru_cache(maxsize=4)
-def _version_output(program: str, _mtime_ns: int, _inode: int) -> str:
+def _cached_version_output(program: str, _mtime_ns: int, _inode: int) -> str:
     return run(program, "--version")

@@ -1,9 +1,10 @@
-"""The service manager, by systemctl, journalctl and its notification socket.
+"""Controls the service manager with systemctl, journalctl and its notification socket.
 
 The protocol `Systemd` in machine/protocols.py says what each method does. Those that only enable or
-disable work in a chroot, too, where no systemd runs.
+disable units also work in a chroot, where no systemd runs.
 
-`properties` and `command` are for `diagnose`, too, which has the same output by its own probes.
+`diagnose` gets the same output from its own probes, and uses `parse_properties` and
+`parse_exec_start` too.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from nodeagent.machine.adapters.mtime_cache import Remembered
 from nodeagent.machine.adapters.subprocesses import run
 from nodeagent.machine.model import Mount, Unit, Word
 
-WATCH_PAUSE_S = 5  # before looking again for the main process of a unit that has none
-STARTING_PAUSE_S = 0.3  # between two looks at a unit that starts, for START_TIMEOUT_S at most
-# Each look starts a program, which on a slow machine takes the processor from the unit.
-REST_PER_LOOK = 10  # times as long as it has taken
-LONGEST_REST_S = 15.0
-START_TIMEOUT_S = 50  # below the watchdog's 60 s: a unit that takes longer is asked for again
+WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
+START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEOUT_S at most
+# Each poll starts a program, which on a slow machine takes processor time from the unit.
+POLL_BACKOFF_FACTOR = 10  # the pause is at least this many times the duration of the poll
+MAX_POLL_INTERVAL_S = 15.0
+START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
 PROPERTIES = (
     "LoadState",
     "ActiveState",
@@ -61,24 +62,27 @@ MOUNT_PROPERTIES = (
     "Job",
     "ActiveEnterTimestampMonotonic",
 )
-KERNELS_LIST = "/proc/self/mountinfo"  # is named where no file tells systemd of a mount
+MOUNTINFO = "/proc/self/mountinfo"  # the SourcePath of a mount that no file configures
 UDEV = Path("/run/udev/data")  # what udev knows of each device, by its number
-MAX_CHARACTERS = 2000  # of a value that systemd is told; a message has some 200 KB at most
-NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
+MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
+CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
 BRACED_VARIABLE = r"\$\{(\w+)\}"
 
-_UNITS: Remembered[str] = Remembered()  # what `systemctl show` prints of each
-_MOUNTS: Remembered[tuple[Mount, ...]] = Remembered()
+_UNIT_CACHE: Remembered[str] = Remembered()  # what `systemctl show` prints of each
+_MOUNT_CACHE: Remembered[tuple[Mount, ...]] = Remembered()
 
 
 class SystemdManager:
     """systemd as pid 1 of this machine."""
 
     def __init__(
-        self, traces: Iterable[Path] = mtime_cache.UNITS, unit_files: Path = paths.UNITS
+        self, watched_paths: Iterable[Path] = mtime_cache.UNITS, unit_files: Path = paths.UNITS
     ) -> None:
-        """`unit_files` is the machine's directory paths.UNITS as it is seen from here."""
-        self._traces = traces
+        """`unit_files` is the machine's directory paths.UNITS, as this process sees it.
+
+        Results are cached until the modification time of one of `watched_paths` changes.
+        """
+        self._watched_paths = watched_paths
         self._unit_files = unit_files
 
     def is_running(self) -> bool:
@@ -88,20 +92,22 @@ class SystemdManager:
         return self.look(name)[name]
 
     def look(self, *names: str) -> Mapping[str, Unit]:
-        """Ask for all of them at once, where one of them is not remembered."""
+        """Query all units with one call of systemctl, unless all of them are cached."""
 
         @functools.cache
-        def shown() -> Mapping[str, str]:
+        def show_all() -> Mapping[str, str]:
             return self._show(names)
 
-        def ask(name: str) -> str:
-            return shown()[name]
+        def show_one(name: str) -> str:
+            return show_all()[name]
 
         units = {}
         for name in names:
-            output = _UNITS.get(name, self._traces, functools.partial(ask, name), _is_settled)
-            unit = _unit(output)
-            if unit.enabled == "disabled" and self._has_link_at_boot(name):
+            output = _UNIT_CACHE.get(
+                name, self._watched_paths, functools.partial(show_one, name), _is_unit_stable
+            )
+            unit = _parse_unit(output)
+            if unit.enabled == "disabled" and self._has_wants_link(name):
                 unit = replace(unit, enabled="enabled")  # see `enable`
             units[name] = unit
         return units
@@ -112,15 +118,17 @@ class SystemdManager:
         paragraphs = output.split("\n\n")  # one for each unit, in the order of the names
         if len(paragraphs) != len(names):
             cause = f"systemctl shows {len(paragraphs)} of {len(names)}"
-            raise HostError("look at", names[0], cause)
+            raise HostError("inspect", names[0], cause)
         return dict(zip(names, paragraphs, strict=True))
 
     def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
-        places = {path: places_of_mounts(path) for path in paths}
-        all_places = tuple(sorted(set(itertools.chain(*places.values()))))
-        ask = functools.partial(_mounts, all_places)
-        known = _MOUNTS.get(all_places, self._traces, ask, _are_settled)
-        return {path: tuple(each for each in known if each.place in places[path]) for path in paths}
+        directories = {path: places_of_mounts(path) for path in paths}
+        all_directories = tuple(sorted(set(itertools.chain(*directories.values()))))
+        query = functools.partial(_query_mounts, all_directories)
+        known = _MOUNT_CACHE.get(all_directories, self._watched_paths, query, _are_mounts_stable)
+        return {
+            path: tuple(each for each in known if each.place in directories[path]) for path in paths
+        }
 
     def start(self, name: str) -> None:
         _systemctl("start", "--", name)
@@ -134,24 +142,24 @@ class SystemdManager:
     def stop(self, name: str) -> None:
         if self.unit(name).exists:  # else systemctl fails
             _systemctl("stop", "--", name)
-            _forget_failure(name)
+            _reset_failed(name)
 
     def restart(self, name: str) -> None:
-        # A restart that is asked for is not one of a crash loop, which the unit's StartLimit is
-        # against (Debian's docker.service: three starts a minute).
-        _forget_failure(name)
+        # A requested restart must not count towards the unit's StartLimit, which is meant for crash
+        # loops (Debian's docker.service: three starts a minute).
+        _reset_failed(name)
         _systemctl("restart", "--", name)
 
     def reload_unit(self, name: str) -> None:
         _systemctl("reload", "--", name)
 
     def enable(self, name: str) -> None:
-        """Make the link that `systemctl enable` makes.
+        """Create the symbolic link that `systemctl enable` would create.
 
-        That also has systemd read all its units again. It takes half a second, and changes nothing
-        for this boot, so here systemd hears of the link when it next does so.
+        That command also makes systemd reload all units, which takes half a second and changes
+        nothing for this boot. This way, systemd sees the link at its next reload.
         """
-        link = self._link_at_boot(name)
+        link = self._wants_link(name)
         if link is None:
             _systemctl("enable", "--", name)
             return
@@ -162,10 +170,11 @@ class SystemdManager:
         except OSError as error:
             raise HostError("enable", name, error) from error
 
-    def _link_at_boot(self, name: str) -> Path | None:
-        """Return where the link of a unit belongs that its target wants at boot.
+    def _wants_link(self, name: str) -> Path | None:
+        """Return the path of the link in a `.wants` directory that enables a unit.
 
-        None for units that came with a package, are masked, or ask for more than that.
+        None for units that came with a package, are masked, or have anything but a single WantedBy=
+        in their [Install] section.
         """
         try:
             text = (self._unit_files / name).read_text("utf-8")
@@ -175,13 +184,13 @@ class SystemdManager:
         wanted_by = re.fullmatch(r"WantedBy=(\S+)", install.strip())
         return self._unit_files / f"{wanted_by[1]}.wants" / name if wanted_by else None
 
-    def _has_link_at_boot(self, name: str) -> bool:
-        link = self._link_at_boot(name)
+    def _has_wants_link(self, name: str) -> bool:
+        link = self._wants_link(name)
         return link is not None and link.is_symlink()
 
     def disable(self, name: str) -> None:
         _systemctl("disable", "--now", "--", name)
-        _forget_failure(name)
+        _reset_failed(name)
 
     def forget_at_boot(self, name: str) -> None:
         _systemctl("disable", "--", name)
@@ -200,8 +209,8 @@ class SystemdManager:
         options = ("-q", "-o", "cat", "-n", str(count), f"_SYSTEMD_UNIT={name}")
         output = run("journalctl", "-b", *options)
         if not output.strip() and paths.IN_CONTAINER.exists():
-            # There, a sandbox of systemd 252 shows the host's boot id, of which the journal has
-            # nothing. The newest entry has the container's.
+            # In a container, a sandbox of systemd 252 shows the host's boot id, for which the
+            # journal has no entries. The newest entry has the container's boot id.
             newest = run("journalctl", "-q", "-o", "export", "-n", "1")
             if boot_id := re.search(r"(?m)^_BOOT_ID=(\w+)$", newest):
                 output = run("journalctl", f"--boot={boot_id[1]}", *options)
@@ -216,22 +225,22 @@ class SystemdManager:
         run(*command)
 
     def watch(self, name: str, wake: Callable[[], None], stop: threading.Event) -> None:
-        """Call `wake` when the unit's main process has finished starting or has ended.
+        """Call `wake` when the unit's main process has finished starting or has exited.
 
-        The process is watched by a pidfd. An open stream of the Engine's events would hold up its
-        end: dockerd 26.1 gives open HTTP requests 5 s.
+        The process is watched with a pidfd. An open stream of the Engine's events would delay its
+        shutdown: dockerd 26.1 gives open HTTP requests 5 s.
         """
         while not stop.is_set():
-            rest_s = 0.0
-            # A unit that is away or ends at this moment is looked at again after the pause.
+            pause_s = 0.0
+            # A unit that is missing, or exits at this moment, is polled again after the pause.
             with contextlib.suppress(HostError, OSError, ValueError):
-                main_pid, rest_s = _poll(name, "MainPID")
+                main_pid, pause_s = _poll_property(name, "MainPID")
                 if pid := int(main_pid):
                     if _wait_for_start(name, stop):
                         wake()
-                    _wait_for_end(pid, stop)
+                    _wait_for_exit(pid, stop)
                     wake()
-            stop.wait(max(WATCH_PAUSE_S, rest_s))
+            stop.wait(max(WATCH_PAUSE_S, pause_s))
 
     def notify(self, **values: str) -> None:
         """Do what sd_notify(3) does; nothing where systemd has not started this process."""
@@ -239,14 +248,14 @@ class SystemdManager:
             return
         lines = []
         for key, value in values.items():
-            words = value[:MAX_CHARACTERS].split()
+            words = value[:MAX_NOTIFY_CHARACTERS].split()
             one_line = " ".join(words)
             lines.append(f"{key}={one_line}")
-        # The package encodes latin-1. UTF-8 that is taken for latin-1 passes through it unchanged.
+        # The library encodes as Latin-1. UTF-8 that is decoded as Latin-1 passes through unchanged.
         utf8 = "\n".join(lines).encode()
         message = utf8.decode("latin-1")
         try:
-            notifier = SystemdNotifier(debug=True)  # without, it hides every error
+            notifier = SystemdNotifier(debug=True)  # otherwise it hides every error
             with notifier.socket as client:
                 client.settimeout(1)
                 notifier.notify(message)
@@ -254,52 +263,52 @@ class SystemdManager:
             raise HostError("notify", "systemd", error) from error
 
 
-def _is_settled(output: str) -> bool:
-    """Whether a unit runs or does not, and is on its way to neither."""
+def _is_unit_stable(output: str) -> bool:
+    """Whether a unit is active, inactive or failed, and not between two of these states."""
     return re.search(r"^ActiveState=(active|inactive|failed)$", output, re.M) is not None
 
 
 def places_of_mounts(path: Path) -> Sequence[Path]:
-    """Return where something can be mounted that is needed to get to a path, outermost first."""
+    """Return the directories at which a mount would affect access to a path, outermost first."""
     target = Path(os.path.realpath(path))  # it may be a link to a disk
-    places = {path, *path.parents, target, *target.parents}
-    return sorted(places - {Path("/")})
+    directories = {path, *path.parents, target, *target.parents}
+    return sorted(directories - {Path("/")})
 
 
-def _mounts(places: Sequence[Path]) -> tuple[Mount, ...]:
-    output = run(*command_for_mounts(places))
-    return read_mounts(places, output)
+def _query_mounts(directories: Sequence[Path]) -> tuple[Mount, ...]:
+    output = run(*command_for_mounts(directories))
+    return read_mounts(directories, output)
 
 
-def command_for_mounts(places: Sequence[Path]) -> Sequence[str]:
-    """Return what shows the unit of each place: a path stands for the name of its mount unit."""
+def command_for_mounts(directories: Sequence[Path]) -> Sequence[str]:
+    """Return the command that shows each mount point's unit; systemctl accepts paths as names."""
     shown_properties = ",".join(MOUNT_PROPERTIES)
-    return ("systemctl", "show", "--property", shown_properties, "--", *map(str, places))
+    return ("systemctl", "show", "--property", shown_properties, "--", *map(str, directories))
 
 
-def read_mounts(places: Sequence[Path], output: str) -> tuple[Mount, ...]:
-    """Return what is mounted at these places, or belongs there, by the output of that command."""
+def read_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
+    """Return the actual and the configured mounts in the output of `show_mounts_command`."""
     paragraphs = output.split("\n\n")
-    if len(paragraphs) != len(places):
-        cause = f"systemctl shows {len(paragraphs)} of {len(places)}"
-        raise HostError("look at", "mounts", cause)
+    if len(paragraphs) != len(directories):
+        cause = f"systemctl shows {len(paragraphs)} of {len(directories)}"
+        raise HostError("inspect", "mounts", cause)
     mounts = []
-    for place, paragraph in zip(places, paragraphs, strict=True):
+    for directory, paragraph in zip(directories, paragraphs, strict=True):
         values = dict.fromkeys(MOUNT_PROPERTIES, "")
         for line in paragraph.splitlines():
             key, _, value = line.partition("=")
             values[key] = value
-        mount = _mount(place, values)
+        mount = _parse_mount(directory, values)
         is_known = mount.is_mounted or (values["LoadState"] == "loaded" and mount.file != "")
-        if is_known and not _is_own_directory(mount):
+        if is_known and not _is_bound_to_itself(mount):
             mounts.append(mount)
     return tuple(mounts)
 
 
-def _is_own_directory(mount: Mount) -> bool:
-    """Whether a program has mounted a directory on itself, which changes nothing of its files.
+def _is_bound_to_itself(mount: Mount) -> bool:
+    """Whether a program has bind-mounted a directory on itself, which changes none of its files.
 
-    The Engine does that with its data-root where / is not shared, as in some containers (moby
+    The Engine does that with its data-root if / is not a shared mount, as in some containers (moby
     daemon/daemon_unix.go, `setupDaemonRootPropagation`).
     """
     if not mount.is_mounted or mount.file:
@@ -310,30 +319,30 @@ def _is_own_directory(mount: Mount) -> bool:
         return False
 
 
-def _mount(place: Path, values: Mapping[str, str]) -> Mount:
+def _parse_mount(directory: Path, values: Mapping[str, str]) -> Mount:
     is_mounted = values["ActiveState"] in ("active", "reloading")
     disk = values["What"]
     if is_mounted:
-        disk = _uuid(place) or disk
+        disk = _file_system_uuid(directory) or disk
     since_us = int(values["ActiveEnterTimestampMonotonic"] or 0)
     file = values["SourcePath"] or values["FragmentPath"]
     return Mount(
-        place,
+        directory,
         disk,
-        file="" if file == KERNELS_LIST else file,
+        file="" if file == MOUNTINFO else file,
         is_mounted=is_mounted,
         is_awaited=values["Job"] != "",
         since_s=since_us / 1e6,
     )
 
 
-def _uuid(place: Path) -> str:
-    """Return the file system that is mounted there as `UUID=…`; "" where udev does not know it.
+def _file_system_uuid(directory: Path) -> str:
+    """Return the file system that is mounted there as `UUID=…`; "" if udev does not know it.
 
-    Of btrfs and ZFS it does not: their files have no device that it has seen.
+    That is the case for btrfs and ZFS, whose files have device numbers that udev has not seen.
     """
     try:
-        device = place.stat().st_dev
+        device = directory.stat().st_dev
         file = UDEV / f"b{os.major(device)}:{os.minor(device)}"
         known = file.read_text("utf-8", "replace")
     except OSError:
@@ -342,46 +351,46 @@ def _uuid(place: Path) -> str:
     return f"UUID={uuid[1]}" if uuid else ""
 
 
-def _are_settled(mounts: Iterable[Mount]) -> bool:
+def _are_mounts_stable(mounts: Iterable[Mount]) -> bool:
     return not any(mount.is_awaited for mount in mounts)
 
 
 def _systemctl(*arguments: str) -> None:
-    """Have systemd do something, and wait until it is done."""
+    """Run a command of systemctl that changes something, wait for it, and clear the caches."""
     try:
         run("systemctl", *arguments, timeout_s=START_TIMEOUT_S)
     finally:
-        _MOUNTS.forget()
-        _UNITS.forget()  # what has just been asked for may show no sign yet
+        _MOUNT_CACHE.forget()
+        _UNIT_CACHE.forget()  # the modification times may not show the change yet
 
 
-def _forget_failure(name: str) -> None:
-    """Have a unit count as stopped, whatever it ended with: Consul exits with 1 when it is told."""
-    with contextlib.suppress(HostError):  # refused where there is nothing to forget
+def _reset_failed(name: str) -> None:
+    """Reset a unit's failed state, whatever its exit code: Consul exits with 1 on a stop."""
+    with contextlib.suppress(HostError):  # it fails if there is nothing to reset
         run("systemctl", "reset-failed", "--", name)
 
 
-def _poll(name: str, key: str) -> tuple[str, float]:
-    """Return a unit's property, and the least pause in s before it is asked for again."""
+def _poll_property(name: str, key: str) -> tuple[str, float]:
+    """Return a unit's property, and the minimum pause in seconds before the next poll."""
     began = time.monotonic()
     value = run("systemctl", "show", "--value", f"--property={key}", "--", name).strip()
-    return value, min(REST_PER_LOOK * (time.monotonic() - began), LONGEST_REST_S)
+    return value, min(POLL_BACKOFF_FACTOR * (time.monotonic() - began), MAX_POLL_INTERVAL_S)
 
 
 def _wait_for_start(name: str, stop: threading.Event) -> bool:
-    """Return once a unit is no longer starting, and whether it was; there is no sign of that."""
+    """Poll until a unit is no longer starting, as no event signals that; return whether it was."""
     deadline = time.monotonic() + START_TIMEOUT_S
     was_starting = False
     while time.monotonic() < deadline:
-        state, rest_s = _poll(name, "ActiveState")
-        if state != "activating" or stop.wait(max(STARTING_PAUSE_S, rest_s)):
+        state, pause_s = _poll_property(name, "ActiveState")
+        if state != "activating" or stop.wait(max(START_POLL_INTERVAL_S, pause_s)):
             break
         was_starting = True
     return was_starting
 
 
-def _wait_for_end(pid: int, stop: threading.Event) -> None:
-    """Return once a process has ended, or within a minute of `stop`."""
+def _wait_for_exit(pid: int, stop: threading.Event) -> None:
+    """Return once a process has exited, or within a minute of `stop`."""
     descriptor = os.pidfd_open(pid)
     try:
         has_ended = False
@@ -392,18 +401,18 @@ def _wait_for_end(pid: int, stop: threading.Event) -> None:
         os.close(descriptor)
 
 
-def _unit(output: str) -> Unit:
-    """Return a unit by its paragraph of `systemctl show`, with the files read that it names."""
+def _parse_unit(output: str) -> Unit:
+    """Parse a unit's paragraph of `systemctl show`, and read the files that it refers to."""
     values, environment_files = properties(output)
     texts = {}
     for path in (*values["DropInPaths"].split(), *environment_files):
         with contextlib.suppress(OSError):  # an optional one may be absent
             texts[path] = Path(path).read_text("utf-8", "replace")
-    began_us = int(values["InactiveExitTimestampMonotonic"] or 0)
+    started_us = int(values["InactiveExitTimestampMonotonic"] or 0)
     process_us = int(values["ExecMainStartTimestampMonotonic"] or 0)
     cpu_ns = values["CPUUsageNSec"]
     cpu_s = 0.0
-    if cpu_ns.isdecimal() and cpu_ns != NOT_COUNTED:
+    if cpu_ns.isdecimal() and cpu_ns != CPU_NOT_COUNTED:
         cpu_s = int(cpu_ns) / 1e9
     return Unit(
         load=values["LoadState"],
@@ -412,7 +421,7 @@ def _unit(output: str) -> Unit:
         enabled=values["UnitFileState"],
         result=values["Result"],
         restarts=int(values["NRestarts"] or 0),
-        began_s=began_us / 1e6,
+        began_s=started_us / 1e6,
         process_s=process_us / 1e6,
         cpu_s=cpu_s,
         command=command(values, texts),
@@ -420,9 +429,9 @@ def _unit(output: str) -> Unit:
 
 
 def properties(shown: str) -> tuple[dict[str, str], list[str]]:
-    """Return what `systemctl show` prints of PROPERTIES, and the paths of EnvironmentFiles.
+    """Return the PROPERTIES in the output of `systemctl show`, and the paths of EnvironmentFiles.
 
-    Of those there is one line for each file, as `EnvironmentFiles=PATH (ignore_errors=yes)`. A
+    The output has one line for each such file: `EnvironmentFiles=PATH (ignore_errors=yes)`. A
     property that systemd does not know is "".
     """
     values = dict.fromkeys(PROPERTIES, "")
@@ -436,13 +445,13 @@ def properties(shown: str) -> tuple[dict[str, str], list[str]]:
 
 
 def command(values: Mapping[str, str], files: Mapping[str, str]) -> tuple[Word, ...]:
-    """Return the words of a unit's ExecStart, each with the file in which it stands.
+    """Return the words of a unit's ExecStart, each with the file that it comes from.
 
-    `values` are its properties, and `files` the texts of its drop-ins and files of environment by
-    their paths, in their order. Variables are replaced as systemd.service(5) does it: `$NAME` as a
-    word of its own becomes any number of words, `${NAME}` stays one. Debian's docker.service takes
-    the Engine's options from such a variable, docker-machine's from a drop-in, and whoever wants to
-    change one has to know the file.
+    `values` are the unit's properties, and `files` the texts of its drop-ins and environment files
+    by their paths, in their order. Variables are expanded as in systemd.service(5): `$NAME` as a
+    separate word becomes any number of words, and `${NAME}` stays one. Debian's docker.service
+    takes the Engine's options from such a variable, and docker-machine's from a drop-in, so
+    changing an option requires knowing its file.
     """
     arguments = re.search(r"argv\[\]=(.*?) ; ignore_errors=", values["ExecStart"])
     if arguments is None:
@@ -450,27 +459,27 @@ def command(values: Mapping[str, str], files: Mapping[str, str]) -> tuple[Word, 
     drop_ins = values["DropInPaths"].split()
 
     def file_with(setting: str) -> str:
-        """The last drop-in with a line that begins so, or else the unit's own file."""
+        """Return the last drop-in with a line that begins so, or else the unit's own file."""
         found = [path for path in drop_ins if re.search(f"^{setting}", files.get(path, ""), re.M)]
         return found[-1] if found else values["FragmentPath"]
 
     variables: dict[str, Word] = {}
     for assignment in shlex.split(values["Environment"]):
         name = re.escape(assignment.partition("=")[0])
-        variables |= _variables([assignment], file_with(rf"\s*Environment\s*=.*\b{name}="))
+        variables |= _parse_assignments([assignment], file_with(rf"\s*Environment\s*=.*\b{name}="))
     for path, text in files.items():
-        if path not in drop_ins:
-            variables |= _variables(text.splitlines(), path)  # later files replace earlier ones
+        if path not in drop_ins:  # later files override earlier ones
+            variables |= _parse_assignments(text.splitlines(), path)
 
     unit_file = file_with(r"\s*ExecStart\s*=")
     words: list[Word] = []
     for argument in arguments[1].split():
-        words += _expand(argument, variables, unit_file)
+        words += _expand_argument(argument, variables, unit_file)
     return tuple(words)
 
 
-def _expand(argument: str, variables: Mapping[str, Word], unit_file: str) -> list[Word]:
-    """Return the words that an argument in a unit's file stands for."""
+def _expand_argument(argument: str, variables: Mapping[str, Word], unit_file: str) -> list[Word]:
+    """Expand the variables in one argument of ExecStart, and return the resulting words."""
     unset = Word("", unit_file)
     whole = re.fullmatch(r"\$(\w+)", argument)
     if whole:
@@ -481,18 +490,18 @@ def _expand(argument: str, variables: Mapping[str, Word], unit_file: str) -> lis
     if first is None:
         return [Word(argument, unit_file)]
 
-    def value_of(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
         return variables.get(match[1], unset).text
 
-    text = re.sub(BRACED_VARIABLE, value_of, argument)
-    place = variables.get(first[1], unset).place
-    return [Word(text, place)]
+    text = re.sub(BRACED_VARIABLE, substitute, argument)
+    source_file = variables.get(first[1], unset).place
+    return [Word(text, source_file)]
 
 
-def _variables(lines: Iterable[str], path: str) -> dict[str, Word]:
-    """Return the values of lines such as `NAME=value` in a file, by their names.
+def _parse_assignments(lines: Iterable[str], path: str) -> dict[str, Word]:
+    """Parse the lines `NAME=value` of a file into a mapping by name.
 
-    There may be quotes around a value. Other lines are left out.
+    A value may be quoted. Other lines are ignored.
     """
     variables = {}
     for line in lines:

@@ -1,7 +1,7 @@
-"""The terminal: whether it has colours, and the whole of it for `nodeagent status --watch`.
+"""Detects what the terminal supports, and draws full-screen for `nodeagent status --watch`.
 
-`Screen` uses the terminal's second screen, as editors do. The first, with all that was printed
-before, comes back at the end, however that comes about.
+`Screen` uses the terminal's alternate screen, as editors do. The normal screen, with all that was
+printed before, is restored at the end, however the program ends.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from nodeagent.machine.terminal_text import own
 
 # https://invisible-island.net/xterm/ctlseqs/ctlseqs.html
-ENTER = "\x1b[?1049h\x1b[?25l"  # the second screen, without a cursor
+ENTER = "\x1b[?1049h\x1b[?25l"  # and hide the cursor
 LEAVE = "\x1b[?25h\x1b[?1049l"
 HOME = "\x1b[H"  # the cursor to the upper left
 CLEAR_LINE = "\x1b[K"
@@ -25,25 +25,25 @@ CLEAR_BELOW = "\x1b[J"
 
 
 def can_be_drawn_on() -> bool:
-    """Whether standard output is a terminal that knows more than lines of text."""
+    """Whether standard output is a terminal that supports escape sequences."""
     terminal_type = os.environ.get("TERM", "dumb")
     return sys.stdout.isatty() and terminal_type != "dumb"
 
 
 def has_colours() -> bool:
-    """Whether words may be in colour: https://no-color.org."""
+    """Whether output may be in colour: https://no-color.org."""
     return can_be_drawn_on() and "NO_COLOR" not in os.environ
 
 
 class Screen:
-    """The whole terminal, within `with`. Keys then arrive at once and are not shown.
+    """Takes over the terminal in a `with` block; keys then arrive at once and are not echoed.
 
-    Where standard input is no terminal there are none, and only a signal ends the program.
+    If standard input is not a terminal there are no keys, and only a signal ends the program.
     """
 
     def __enter__(self) -> Screen:
         self._shown = ""
-        self._settings: list[Any] | None = None  # of the keyboard; None: there is none
+        self._settings: list[Any] | None = None  # of termios; None if the input is not a terminal
         if sys.stdin.isatty():
             self._settings = termios.tcgetattr(sys.stdin)
             tty.setcbreak(sys.stdin)
@@ -56,21 +56,20 @@ class Screen:
             termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, self._settings)
 
     def show(self, text: str) -> None:
-        """Draw a text over the one before; what does not fit the terminal's height is left out.
+        """Draw a text over the previous one; lines beyond the terminal's height are left out.
 
-        Nothing is cleared before it is drawn anew, and nothing drawn that has not changed: either
-        would flicker.
+        To avoid flicker, the screen is not cleared first, and an unchanged text is not drawn again.
         """
         height = shutil.get_terminal_size().lines
         lines = text.removesuffix("\n").split("\n")[: height - 1]
         drawn_lines = "".join(f"{own(CLEAR_LINE)}{line}\n" for line in lines)
-        picture = own(HOME) + drawn_lines + own(CLEAR_BELOW)
-        if picture != self._shown:
-            self._write(picture)
-            self._shown = picture
+        frame = own(HOME) + drawn_lines + own(CLEAR_BELOW)
+        if frame != self._shown:
+            self._write(frame)
+            self._shown = frame
 
     def is_left(self, within_s: float) -> bool:
-        """Wait so long for the key q; return whether it was pressed, or the terminal closed."""
+        """Wait this long for a key; return whether it was q, or the terminal was closed."""
         inputs = [sys.stdin] if self._settings is not None else []
         readable, _, _ = select.select(inputs, [], [], within_s)
         if not readable:

@@ -1,1 +1,1 @@
-"""What needs no machine of its own."""
+"""Tests of nodeagent/machine that need no real machine."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.machine.adapters.apt import parse, parse_versions
+from nodeagent.machine.adapters.apt import parse_newer_versions, parse_upgrades
 from nodeagent.machine.package_manager import Upgrade
 
 
@@ -36,12 +36,12 @@ from nodeagent.machine.package_manager import Upgrade
     ],
 )
 def test_an_upgrade(line: str, upgrade: Upgrade) -> None:
-    assert parse(f"Reading package lists...\n{line}\nConf x (1 y [amd64])\n") == (upgrade,)
+    assert parse_upgrades(f"Reading package lists...\n{line}\nConf x (1 y [amd64])\n") == (upgrade,)
 
 
 def test_a_package_that_is_new_here_comes_along_by_itself() -> None:
     text = "Inst linux-image-6.12.57-amd64 (6.12.57-1 Debian-Security:13/stable-security [amd64])"
-    assert parse(text) == ()
+    assert parse_upgrades(text) == ()
 
 
 POLICY = """\
@@ -63,6 +63,6 @@ docker-ce:
 
 def test_versions_that_are_newer_than_the_installed_one() -> None:
     newer = ("5:29.1.3-1~debian.13~trixie", "5:28.5.2-1~debian.13~trixie")
-    assert parse_versions(POLICY) == newer
-    assert parse_versions("docker-ce:\n  Installed: (none)\n  Version table:\n") == ()
-    assert parse_versions("") == ()
+    assert parse_newer_versions(POLICY) == newer
+    assert parse_newer_versions("docker-ce:\n  Installed: (none)\n  Version table:\n") == ()
+    assert parse_newer_versions("") == ()

@@ -1,4 +1,4 @@
-"""Who has to go from a port that strangers reach: rules, by a clock that the tests turn."""
+"""Which clients the connection limiter disconnects, by a clock that the tests advance."""
 
 from __future__ import annotations
 
@@ -10,108 +10,113 @@ from contextlib import ExitStack
 import pytest
 
 from nodeagent.machine.adapters import connection_limits
-from nodeagent.machine.adapters.connection_limits import AHEAD_S, LEAST_SPEED, Caller, Callers
+from nodeagent.machine.adapters.connection_limits import (
+    AHEAD_S,
+    MIN_BYTES_PER_S,
+    ClientConnection,
+    ConnectionLimiter,
+)
 
-PATIENCE_S = 20.0
+MAX_LAG_S = 20.0
 SLOW_LINE = 125_000  # bytes/s: 1 Mbit/s
 WAIT_S = 10
 
 
-class Room:
-    """Room for three, where callers stay until they are cut off or the test is over."""
+class Server:
+    """A limiter for three clients, which stay until they are disconnected or the test is over."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
         monkeypatch.setattr(connection_limits, "monotonic", lambda: self.now_s)
-        self.callers = Callers(3, PATIENCE_S)
-        self.ends = ExitStack()  # of those who called
+        self.limiter = ConnectionLimiter(3, MAX_LAG_S)
+        self.ends = ExitStack()  # the clients' ends of the connections
 
-    def let_in(self, address: str) -> Caller:
+    def connect(self, address: str) -> ClientConnection:
         ours, theirs = socket.socketpair()
         self.ends.enter_context(theirs)
         has_come = threading.Event()
-        found: list[Caller] = []
+        found: list[ClientConnection] = []
 
-        def answer(caller: Caller) -> None:
-            found.append(caller)
+        def handler(client: ClientConnection) -> None:
+            found.append(client)
             has_come.set()
-            caller.connection.recv(1)
+            client.connection.recv(1)
 
-        self.callers.answer(address, ours, answer)
+        self.limiter.serve(address, ours, handler)
         assert has_come.wait(WAIT_S)
         return found[0]
 
-    def staying(self) -> set[Caller]:
-        return set(self.callers._callers)
+    def connected(self) -> set[ClientConnection]:
+        return set(self.limiter._clients)
 
-    def take(self, caller: Caller, speed: float, seconds: int) -> None:
-        """Let it take so many bytes each second."""
+    def receive(self, client: ClientConnection, speed: float, seconds: int) -> None:
+        """Let a client receive this many bytes each second."""
         for _ in range(seconds):
             self.now_s += 1
-            caller.pay(int(speed))
-            self.callers.cut_off_late()
+            client.credit_bytes(int(speed))
+            self.limiter.disconnect_lagging()
 
 
 @pytest.fixture
-def room(monkeypatch: pytest.MonkeyPatch) -> Iterator[Room]:
-    made = Room(monkeypatch)
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    made = Server(monkeypatch)
     yield made
     made.ends.close()
-    made.callers.cut_off_all()
+    made.limiter.disconnect_all()
 
 
 @pytest.mark.parametrize(
     ("speed", "stays"),
     [
         pytest.param(SLOW_LINE, True, id="slow-line"),
-        pytest.param(LEAST_SPEED, True, id="least"),
-        pytest.param(LEAST_SPEED / 2, False, id="half-of-it"),
-        pytest.param(1, False, id="creeps"),
+        pytest.param(MIN_BYTES_PER_S, True, id="minimum-rate"),
+        pytest.param(MIN_BYTES_PER_S / 2, False, id="half-of-it"),
+        pytest.param(1, False, id="trickles"),
         pytest.param(0, False, id="hangs"),
     ],
 )
-def test_a_slow_line_gets_an_image_whole(room: Room, speed: float, *, stays: bool) -> None:
-    caller = room.let_in("10.10.0.21")
-    room.take(caller, speed, 60_000_000 // SLOW_LINE)
-    assert room.staying() == ({caller} if stays else set())
+def test_a_slow_line_gets_an_image_whole(server: Server, speed: float, *, stays: bool) -> None:
+    client = server.connect("10.10.0.21")
+    server.receive(client, speed, 60_000_000 // SLOW_LINE)
+    assert server.connected() == ({client} if stays else set())
 
 
-def test_who_was_fast_and_stops_has_no_more_time_than_others(room: Room) -> None:
-    caller = room.let_in("10.10.0.21")
-    room.take(caller, 100_000_000, 3)
-    room.now_s += AHEAD_S + PATIENCE_S - 1
-    assert room.callers.cut_off_late() == pytest.approx(1)
-    room.now_s += 1
-    assert room.callers.cut_off_late() is None
-    assert room.staying() == set()
+def test_a_fast_client_that_stalls_gets_no_more_time_than_others(server: Server) -> None:
+    client = server.connect("10.10.0.21")
+    server.receive(client, 100_000_000, 3)
+    server.now_s += AHEAD_S + MAX_LAG_S - 1
+    assert server.limiter.disconnect_lagging() == pytest.approx(1)
+    server.now_s += 1
+    assert server.limiter.disconnect_lagging() is None
+    assert server.connected() == set()
 
 
-def test_who_owes_most_makes_room(room: Room) -> None:
-    hanging = room.let_in("10.10.0.21")
-    room.now_s += 1
-    loading = room.let_in("10.10.0.22")
-    late = room.let_in("10.10.0.23")
-    room.take(loading, SLOW_LINE, 1)
-    newcomer = room.let_in("10.10.0.24")
-    assert room.staying() == {loading, late, newcomer}
-    assert hanging not in room.staying()
+def test_the_client_that_lags_most_is_dropped_for_a_new_one(server: Server) -> None:
+    hanging = server.connect("10.10.0.21")
+    server.now_s += 1
+    loading = server.connect("10.10.0.22")
+    late = server.connect("10.10.0.23")
+    server.receive(loading, SLOW_LINE, 1)
+    newcomer = server.connect("10.10.0.24")
+    assert server.connected() == {loading, late, newcomer}
+    assert hanging not in server.connected()
 
 
-def test_who_takes_its_file_is_not_interrupted(room: Room) -> None:
-    loading = {room.let_in(f"10.10.0.{number}") for number in (21, 22, 23)}
-    for caller in loading:
-        caller.pay(SLOW_LINE)
-    room.let_in("10.10.0.24")
-    assert room.staying() == loading
+def test_a_download_in_progress_is_not_interrupted(server: Server) -> None:
+    loading = {server.connect(f"10.10.0.{number}") for number in (21, 22, 23)}
+    for client in loading:
+        client.credit_bytes(SLOW_LINE)
+    server.connect("10.10.0.24")
+    assert server.connected() == loading
 
 
-def test_one_address_cannot_keep_others_out(room: Room) -> None:
-    """Though it takes what it is given, and they have just come."""
-    many = [room.let_in("10.10.0.66") for _ in range(3)]
-    for caller in many:
-        caller.pay(SLOW_LINE)
-    others = {room.let_in("10.10.0.21"), room.let_in("10.10.0.22")}
+def test_one_address_cannot_keep_others_out(server: Server) -> None:
+    """Even if its clients keep up the minimum rate, and the others have only just connected."""
+    many = [server.connect("10.10.0.66") for _ in range(3)]
+    for client in many:
+        client.credit_bytes(SLOW_LINE)
+    others = {server.connect("10.10.0.21"), server.connect("10.10.0.22")}
     for _ in range(5):
-        room.let_in("10.10.0.66")
-        assert others < room.staying()
-        assert len(room.staying()) == 3
+        server.connect("10.10.0.66")
+        assert others < server.connected()
+        assert len(server.connected()) == 3

@@ -1,4 +1,4 @@
-"""Lines of Consul's log: which of them tell that something is wrong, and why it ended."""
+"""Lines of Consul's log: which of them report a problem, and why Consul exited."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ TIME = "    2026-11-24T02:32:40.123Z"
 
 
 @pytest.mark.parametrize(
-    ("line", "is_trouble"),
+    ("line", "is_problem"),
     [
-        pytest.param(f"{TIME} [INFO]  agent: Synced node info", False, id="news"),
+        pytest.param(f"{TIME} [INFO]  agent: Synced node info", False, id="info"),
         pytest.param(f"{TIME} [WARN]  agent: odd", True, id="a-warning"),
-        pytest.param(f"{TIME} [ERROR] agent.http: Request error: x", False, id="a-callers-error"),
+        pytest.param(f"{TIME} [ERROR] agent.http: Request error: x", False, id="a-clients-error"),
         pytest.param("==> Starting Consul agent...", False, id="a-start"),
         pytest.param("==> failed to parse /consul/config/consul.json", True, id="a-refusal"),
         pytest.param("\t* invalid config key retry_joinn", True, id="one-of-several-errors"),
@@ -22,10 +22,10 @@ TIME = "    2026-11-24T02:32:40.123Z"
         pytest.param("           Version: '1.8.7'", False, id="what-a-start-shows"),
     ],
 )
-def test_warnings_and_errors_are_trouble_unless_healthy_nodes_log_them(
-    line: str, *, is_trouble: bool
+def test_warnings_and_errors_are_problems_unless_healthy_nodes_log_them(
+    line: str, *, is_problem: bool
 ) -> None:
-    assert consul_log.is_trouble(line) == is_trouble
+    assert consul_log.is_trouble(line) == is_problem
 
 
 def test_messages_that_differ_in_port_and_time_are_one() -> None:
@@ -66,12 +66,12 @@ RAFT = f"2026-12-22T07:26:04.031Z {FAILED}Failed to start Raft: "
         pytest.param((START, f'{RAFT}open raft.db: permission denied"'), False, id="not-allowed"),
         pytest.param((START, f'{RAFT}write raft.db: no space left on device"'), False, id="full"),
         pytest.param((START, f'{RAFT}timeout"'), False, id="another-has-it"),
-        pytest.param((START, f'{RAFT}invalid database"', START), False, id="mended-since"),
+        pytest.param((START, f'{RAFT}invalid database"', START), False, id="repaired-since"),
         pytest.param((), False, id="no-log"),
     ],
 )  # fmt: skip
-def test_a_damaged_database_is_told_from_one_that_cannot_be_used(
+def test_a_damaged_database_is_distinguished_from_an_inaccessible_one(
     lines: tuple[str, ...], is_damaged: bool
 ) -> None:
-    """`recover` sets it aside, which the only server of a cluster must not do with a whole one."""
+    """`recover` moves it away, which a cluster's only server must not do with an intact one."""
     assert bool(consul_log.database_damage(lines)) == is_damaged

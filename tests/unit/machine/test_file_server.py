@@ -73,14 +73,14 @@ def test_a_port_that_is_taken_is_an_error(server: FileServer, port: int) -> None
 
 
 class Listens:
-    """Remembers where it was told to listen."""
+    """Records the addresses that it was to listen on."""
 
     def __init__(self) -> None:
-        self.places: list[str] = []
+        self.addresses: list[str] = []
 
     def listen(self, address: str, port: int) -> None:
         assert port == 8310
-        self.places.append(address)
+        self.addresses.append(address)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_servers_alone_give_files(role: str, address: str) -> None:
     if isinstance(share.server, Listens):
         files.write(paths.IDENTITY, replace(record, role="worker").dump(), 0o600)
         share.settle()
-        assert share.server.places == [address, ""]
+        assert share.server.addresses == [address, ""]
 
 
 @pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])

@@ -56,17 +56,17 @@ MANIFEST = {
 
 
 class Registry(ThreadingHTTPServer):
-    """Gives its images to who shows a token, and tokens to anybody or to one account."""
+    """Serves its images to clients with a token, and tokens to anybody or to one user."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Answers)
-        self.place = f"127.0.0.1:{self.server_port}"
-        self.account = ""  # NAME:PASSWORD; "" for anybody
+        super().__init__(("127.0.0.1", 0), RegistryHandler)
+        self.endpoint = f"127.0.0.1:{self.server_port}"
+        self.credentials = ""  # NAME:PASSWORD; "" for anybody
         self.blobs = dict(BLOBS)
-        self.scopes: list[str] = []  # for which tokens were asked
+        self.scopes: list[str] = []  # for which tokens were requested
 
 
-class Answers(BaseHTTPRequestHandler):
+class RegistryHandler(BaseHTTPRequestHandler):
     server: Registry
 
     def do_GET(self) -> None:
@@ -75,11 +75,11 @@ class Answers(BaseHTTPRequestHandler):
         if path.path == "/token":
             wanted = parse_qs(path.query)
             self.server.scopes += wanted["scope"]
-            account = base64.b64encode(self.server.account.encode()).decode()
-            is_known = not self.server.account or shown == f"Basic {account}"
+            credentials = base64.b64encode(self.server.credentials.encode()).decode()
+            is_known = not self.server.credentials or shown == f"Basic {credentials}"
             self.answer(200 if is_known else 401, b'{"token": "a-token"}')
         elif shown != "Bearer a-token":
-            realm = f"http://{self.server.place}/token"
+            realm = f"http://{self.server.endpoint}/token"
             scope = "repository:hashicorp/consul:pull"
             challenge = f'Bearer realm="{realm}",service="registry",scope="{scope}"'
             self.answer(401, b"{}", {"WWW-Authenticate": challenge})
@@ -112,15 +112,15 @@ def ignore() -> None:
     pass
 
 
-@pytest.mark.parametrize("account", ["", "node:secret"])
-def test_a_token_is_got_for_anybody_or_for_this_machines_account(
-    account: str, registry: Registry, tmp_path: Path
+@pytest.mark.parametrize("credentials", ["", "node:secret"])
+def test_a_token_is_requested_anonymously_or_with_this_machines_credentials(
+    credentials: str, registry: Registry, tmp_path: Path
 ) -> None:
-    registry.account = account
-    auth = {"auth": base64.b64encode(account.encode()).decode()} if account else {}
-    config = {"auths": {registry.place: auth} if account else {}}
+    registry.credentials = credentials
+    auth = {"auth": base64.b64encode(credentials.encode()).decode()} if credentials else {}
+    config = {"auths": {registry.endpoint: auth} if credentials else {}}
     (tmp_path / "config.json").write_text(json.dumps(config))
-    image, archive = f"{registry.place}/hashicorp/consul:1.22", tmp_path / "consul.tar"
+    image, archive = f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar"
     Images().pull(image, archive, ignore)
     assert set(registry.scopes) == {"repository:hashicorp/consul:pull"}
     assert Images().unpack_program(archive, image, tmp_path / "consul") == digest(CONFIG)[7:]
@@ -131,7 +131,7 @@ def test_what_is_not_what_the_manifest_says_is_not_kept(registry: Registry, tmp_
     last = digest(LAYERS[-1])
     registry.blobs[last] = bytes(len(LAYERS[-1]))
     with pytest.raises(HostError, match="is something else"):
-        Images().pull(f"{registry.place}/hashicorp/consul:1.22", tmp_path / "consul.tar", ignore)
+        Images().pull(f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar", ignore)
     assert list(tmp_path.iterdir()) == []
 
 

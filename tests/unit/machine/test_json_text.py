@@ -1,4 +1,4 @@
-"""What others have written is a value or a ValueError, and can be written again."""
+"""Untrusted JSON gives a ValueError, or a value that can be written again."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_level_more_is_refused() -> None:
 
 
 @pytest.mark.parametrize("levels", [10, 60, 990, 100_000])
-def test_an_answer_loses_only_what_is_too_deep(levels: int) -> None:
+def test_a_response_loses_only_what_is_too_deep(levels: int) -> None:
     deep = '[{"[\\"": ' * levels + "7" + "}]" * levels
     text = f'[{{"name": "web", "proxy": {deep}}}, {{"name": "]}}", "proxy": {{}}}}]'
     one, other = json_text.parse_answer(text)
@@ -51,6 +51,6 @@ def test_an_answer_loses_only_what_is_too_deep(levels: int) -> None:
     assert other == {"name": "]}", "proxy": {}}
 
 
-def test_half_of_a_deep_answer_is_a_value_error() -> None:
+def test_half_of_a_deep_response_is_a_value_error() -> None:
     with pytest.raises(ValueError):
         json_text.parse_answer("[" * 100_000)

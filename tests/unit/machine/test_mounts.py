@@ -36,11 +36,11 @@ def shown(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     paragraphs: dict[str, str] = {}
 
     def run(*command: str) -> str:
-        places = command[command.index("--") + 1 :]
-        return "\n\n".join(paragraphs.get(place, NONE) for place in places)
+        mount_points = command[command.index("--") + 1 :]
+        return "\n\n".join(paragraphs.get(mount_point, NONE) for mount_point in mount_points)
 
     monkeypatch.setattr(systemd, "run", run)
-    systemd._MOUNTS.forget()
+    systemd._MOUNT_CACHE.forget()
     return paragraphs
 
 
@@ -81,7 +81,7 @@ def test_a_mounted_disk_is_known_by_its_uuid(
     device = tmp_path.stat().st_dev
     known = tmp_path / f"b{os.major(device)}:{os.minor(device)}"
     known.write_text("S:disk/by-id/x\nE:ID_FS_UUID=5f0c-1\nE:ID_FS_UUID_ENC=5f0c-1\n")
-    systemd._MOUNTS.forget()
+    systemd._MOUNT_CACHE.forget()
     assert [mount.disk for mount in mounts(tmp_path)] == ["UUID=5f0c-1"]
 
 

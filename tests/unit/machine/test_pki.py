@@ -1,4 +1,4 @@
-"""Keys and certificates: derived the same for ever, and others accept what is meant alone."""
+"""Keys and certificates: derivation never changes, and verifiers accept only what is intended."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ def test_another_clusters_ca_is_another_ca_although_it_has_the_same_name() -> No
     assert not PKI.is_signed(pem, OTHER_AUTHORITY)
 
 
-def test_two_cas_of_one_name_are_told_apart_by_their_identifiers() -> None:
+def test_two_cas_of_one_name_are_distinguished_by_their_identifiers() -> None:
     """OpenSSL, with both to trust, otherwise takes the first and finds the signature wrong."""
     kind = x509.AuthorityKeyIdentifier
     identifier = certificate(issue()).extensions.get_extension_for_class(kind).value.key_identifier
@@ -456,7 +456,7 @@ def test_the_ca_for_engines_is_none_of_the_clusters() -> None:
     assert not accepted_as_client(port)
 
 
-def test_one_with_addresses_is_for_both_sides_and_one_that_was_asked_for_is_a_servers() -> None:
+def test_one_with_addresses_is_for_both_sides_and_a_requested_one_is_for_servers() -> None:
     mine = PKI.issue(ENGINE_SEED, ENGINE_AUTHORITY, ("server11",), DAY, NOW, ADDRESSES).reveal()
     assert uses(mine) == {"clientAuth", "serverAuth"}
     assert PKI.certificates(mine)[0].addresses == ADDRESSES
@@ -541,7 +541,7 @@ def test_a_certificate_and_its_key_belong_together() -> None:
         assert not PKI.is_pair(text), text
 
 
-def test_what_is_asked_for_has_a_key_of_its_own_each_time() -> None:
+def test_each_signing_request_has_its_own_key() -> None:
     requests = [PKI.request("x").reveal() for _ in range(2)]
     keys = {secrets.parts(text, "PRIVATE KEY")[0] for text in requests}
     assert len(keys) == 2

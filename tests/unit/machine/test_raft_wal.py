@@ -1,4 +1,4 @@
-"""A manager's log, as raft leaves it at its worst. The lab has real ones."""
+"""Reading a manager's WAL in the worst states that Raft leaves. The lab has real ones."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     [
         pytest.param([(1, "a"), (2, "b"), (3, "a", REMOVE)], "b", id="created and removed"),
         pytest.param([(0, "a"), (1, "b")], "b", id="one is in the snapshot already"),
-        pytest.param([(1, "a"), (2, "b"), (1, "c")], "c", id="a new leader takes two back"),
+        pytest.param([(1, "a"), (2, "b"), (1, "c")], "c", id="a new leader overwrites two"),
         pytest.param([(0, "a"), (1, "b"), (0, "c")], "", id="and one from before the snapshot"),
     ],
 )

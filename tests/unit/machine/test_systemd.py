@@ -1,4 +1,4 @@
-"""systemd is asked as seldom as its answers allow."""
+"""The adapter of systemd runs systemctl as seldom as it can."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ INSTALL = "[Service]\nExecStart=true\n\n[Install]\nWantedBy=multi-user.target\n"
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
+def queries(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
     """The units of each call of `systemctl show`, to which all of them are active and disabled."""
     calls: list[tuple[str, ...]] = []
 
@@ -27,7 +27,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
         return "\n\n".join("ActiveState=active\nUnitFileState=disabled" for _ in names)
 
     monkeypatch.setattr(systemd, "run", run)
-    systemd._UNITS.forget()
+    systemd._UNIT_CACHE.forget()
     return calls
 
 
@@ -39,19 +39,19 @@ def manager(tmp_path: Path) -> SystemdManager:
     return SystemdManager([tmp_path], tmp_path)
 
 
-def test_of_several_units_each_is_remembered(
-    asked: list[tuple[str, ...]], manager: SystemdManager
+def test_each_of_several_units_is_cached(
+    queries: list[tuple[str, ...]], manager: SystemdManager
 ) -> None:
     assert set(manager.look("a.service", "b.service")) == {"a.service", "b.service"}
     assert manager.unit("b.service").is_active
     assert manager.look("b.service", "a.service")["a.service"].is_active
-    assert asked == [("a.service", "b.service")]
+    assert queries == [("a.service", "b.service")]
     manager.look("a.service", "c.service")
-    assert asked[1:] == [("a.service", "c.service")]
+    assert queries[1:] == [("a.service", "c.service")]
 
 
-def test_to_enable_a_unit_leaves_nothing_to_ask(
-    asked: list[tuple[str, ...]], manager: SystemdManager, tmp_path: Path
+def test_enabling_a_unit_needs_no_new_query(
+    queries: list[tuple[str, ...]], manager: SystemdManager, tmp_path: Path
 ) -> None:
     (tmp_path / "a.service").write_text(INSTALL)
     then = time.time() - 60
@@ -61,20 +61,20 @@ def test_to_enable_a_unit_leaves_nothing_to_ask(
     os.utime(tmp_path, (then, then))
     manager.enable("a.service")
     assert manager.unit("a.service").enabled == "enabled"
-    assert len(asked) == 1
+    assert len(queries) == 1
 
 
 def test_a_file_of_environment_is_read_each_time(
     monkeypatch: pytest.MonkeyPatch, manager: SystemdManager, tmp_path: Path
 ) -> None:
-    """Its owner edits it without a word to systemd."""
+    """Its owner can edit it without reloading systemd."""
     options = tmp_path / "docker"
     shown = (
         "ActiveState=active\nExecStart={ path=/usr/sbin/dockerd ; argv[]=/usr/sbin/dockerd $MORE ; "
         f"ignore_errors=no }}\nEnvironmentFiles={options} (ignore_errors=yes)"
     )
     monkeypatch.setattr(systemd, "run", lambda *_: shown)
-    systemd._UNITS.forget()
+    systemd._UNIT_CACHE.forget()
     then = time.time() - 60
     for option in ("--debug", "--icc=false"):
         options.write_text(f"MORE={option}\n")
@@ -103,7 +103,7 @@ def test_words_of_a_command_that_stand_in_drop_ins() -> None:
 
 
 @pytest.mark.parametrize(
-    ("look_s", "main_pid", "pause_s"),
+    ("poll_s", "main_pid", "pause_s"),
     [
         pytest.param(0.01, "1", 0.3, id="starts-on-a-quick-machine"),
         pytest.param(1.0, "1", 10.0, id="starts-on-a-slow-machine"),
@@ -111,14 +111,14 @@ def test_words_of_a_command_that_stand_in_drop_ins() -> None:
         pytest.param(9.0, "0", 15.0, id="is-away-and-systemd-was-busy"),
     ],
 )
-def test_who_watches_a_unit_leaves_it_the_processor(
-    monkeypatch: pytest.MonkeyPatch, look_s: float, main_pid: str, pause_s: float
+def test_watching_a_unit_leaves_it_the_processor(
+    monkeypatch: pytest.MonkeyPatch, poll_s: float, main_pid: str, pause_s: float
 ) -> None:
-    looks: list[float] = []
+    polls: list[float] = []
     pauses: list[float | None] = []
 
     def run(*command: str) -> str:
-        looks.append(look_s)
+        polls.append(poll_s)
         return main_pid if "--property=MainPID" in command else "activating"
 
     class StopsAtFirstPause(threading.Event):
@@ -128,6 +128,6 @@ def test_who_watches_a_unit_leaves_it_the_processor(
             return True
 
     monkeypatch.setattr(systemd, "run", run)
-    monkeypatch.setattr(systemd, "time", SimpleNamespace(monotonic=lambda: sum(looks)))
+    monkeypatch.setattr(systemd, "time", SimpleNamespace(monotonic=lambda: sum(polls)))
     SystemdManager().watch("docker.service", lambda: None, StopsAtFirstPause())
     assert pauses[0] == pytest.approx(pause_s)

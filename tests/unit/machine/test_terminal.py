@@ -1,4 +1,4 @@
-"""The terminal: colours and a live picture only where they are seen as such."""
+"""Colours and full-screen output are used only on terminals that support them."""
 
 from __future__ import annotations
 

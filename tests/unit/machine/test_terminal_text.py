@@ -32,7 +32,7 @@ def test_text_stays_as_it_is(text: str) -> None:
         pytest.param("a\x1b[2J\x1b[Hb", "ab", id="clear"),
         pytest.param("\x1b]0;title\x07a", "]0;titlea", id="title"),
         pytest.param("ok\rno", "okno", id="overwritten"),
-        pytest.param("ab\x08\x7f", "ab", id="taken-back"),
+        pytest.param("ab\x08\x7f", "ab", id="backspace"),
         pytest.param("a\x9b2Jb", "ab", id="c1"),
         pytest.param("\x1b\x1b[31m[2J", "[2J", id="one-in-another"),
         pytest.param("a\u202eb\u2066c", "abc", id="another-order"),
