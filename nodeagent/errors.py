@@ -1,12 +1,12 @@
-"""Every way in which the program can fail, the exit code of each, and `Secret`.
+"""The program's exceptions and exit codes, and `Secret`.
 
-Which class to raise is decided by who can help:
+Which class to raise depends on who can fix the problem:
 
-- the operator, by editing a file: `SpecError`, with each `Problem` and its place;
+- the operator, by editing a file: `SpecError`, with each `Problem` and its location;
 - the operator, in another way: `UsageError`, `RefusedError` or `NotRootError`;
-- nobody, it may pass: `HostError`. The agent's loop reports it and tries again.
+- nobody, because it may be transient: `HostError`. The agent's loop reports it and tries again.
 
-The text is one sentence for the operator, with the command that helps where there is one. `cli.py`
+The text is one message for the operator, with the command that helps if there is one. `cli.py`
 prints it and exits with `exit_code`. All other exceptions are bugs and show a traceback.
 """
 
@@ -25,7 +25,7 @@ class Exit(enum.IntEnum):
     BUG = 1
     USAGE = 2
     BLOCKED = 3  # an operator has to act
-    WARNINGS = 4  # `diagnose` found nothing broken, but something to look at
+    WARNINGS = 4  # `diagnose` found nothing broken, but has warnings
     INCOMPLETE = 5  # `diagnose` could not see everything
     WAITING = 6  # not ready yet, and it may be later
     NOT_ROOT = 77  # EX_NOPERM of sysexits.h
@@ -33,25 +33,25 @@ class Exit(enum.IntEnum):
 
 
 class NodeagentError(Exception):
-    """An error with a sentence for the operator and an exit code for the caller."""
+    """An error with a message for the operator and an exit code for the calling process."""
 
     exit_code = Exit.BUG
 
 
 class Problem(NamedTuple):
-    """One thing that the operator must edit in a file; `str()` is the line that he reads."""
+    """One thing that the operator must edit in a file; `str()` is the line that they read."""
 
     file: str
     line: int | None  # counted from 1; None if it is not known
     path: str  # the key it concerns, as `consul.image`; "" for the whole file
-    message: str  # what is wrong, as the end of a sentence about the key or the file
+    message: str  # what is wrong, worded to follow the key or the file's name
     hint: str = ""  # what to do about it
 
     def __str__(self) -> str:
-        place = f"{self.file}:{self.line}" if self.line else self.file
+        location = f"{self.file}:{self.line}" if self.line else self.file
         subject = f"{self.path}: " if self.path else ""
         hint = f" ({self.hint})" if self.hint else ""
-        return f"{place}: {subject}{self.message}{hint}"
+        return f"{location}: {subject}{self.message}{hint}"
 
 
 class SpecError(NodeagentError):
@@ -65,7 +65,7 @@ class SpecError(NodeagentError):
 
     @property
     def message(self) -> str:
-        """Return the first problem and the number of the others, for a place with one line."""
+        """The first problem and the number of the others, for output that has only one line."""
         more = len(self.problems) - 1
         tail = f" (and {more} more: nodeagent validate)" if more else ""
         return f"{self.problems[0]}{tail}"
@@ -92,7 +92,7 @@ class NotRootError(NodeagentError):
 class HostError(NodeagentError):
     """An outside system failed: "could not OPERATION TARGET: CAUSE (HINT)".
 
-    Adapters raise it `from` the library's error, which callers can look at as `__cause__`.
+    Adapters raise it `from` the library's error, which is then available as `__cause__`.
     """
 
     exit_code = Exit.WAITING
@@ -100,21 +100,21 @@ class HostError(NodeagentError):
     def __init__(self, operation: str, target: str | Path, cause: object, hint: str = "") -> None:
         self.operation = operation
         self.target = str(target)
-        # The loop logs an error only when it is another than before, so one failure must read the
-        # same each time. Memory addresses in a library's text would change it.
+        # The loop logs an error only when it differs from the previous one, so the same failure
+        # must read the same each time. Memory addresses in a library's text would change it.
         text = without_tokens(str(cause))
         words = re.sub(r" at 0x[0-9a-f]+", "", text).split()
         self.cause = " ".join(words) or type(cause).__name__
         self.hint = hint
         tail = f" ({hint})" if hint else ""
-        sentence = f"could not {operation} {self.target}: {self.cause}{tail}"
-        super().__init__(sentence.replace("\n", " "))
+        message = f"could not {operation} {self.target}: {self.cause}{tail}"
+        super().__init__(message.replace("\n", " "))
 
 
 class NoAnswer(HostError):
-    """A call was accepted and not answered in time.
+    """A request was accepted, but not answered in time.
 
-    Either the called program hangs, or another one that it waits for. That is told apart from a
+    Either the program hangs, or another one that it waits for does. This is distinguished from a
     refused connection, because a program that hangs for long is restarted.
     """
 
@@ -123,17 +123,18 @@ class NoAnswer(HostError):
 
 
 class Denied(HostError):
-    """A call was refused for the token that was shown."""
+    """A request was rejected because of the token that was sent with it."""
 
 
 class NotReached(HostError):
-    """No session on another machine: it does not answer, perhaps not yet, or refuses the login."""
+    """No session on another machine: it does not answer, perhaps not yet, or rejects the login."""
 
 
 class AnotherKey(HostError):
-    """Machines have other keys than SSH knows for them; `commands` make it forget the known ones.
+    """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
 
-    That is a stranger, or a new machine with the address of an old one. Only the owner can tell.
+    It is either an attacker or a new machine with the address of an old one. Only the owner can
+    decide which.
     """
 
     def __init__(self, machines: str, keys: str, commands: str) -> None:
@@ -144,7 +145,7 @@ class AnotherKey(HostError):
 
 
 def without_tokens(text: str) -> str:
-    """Return another program's text with the tokens masked that are in it as `token=…`.
+    """Return another program's text with the value of each `token=…` masked.
 
     The Engine and classic Swarm put their Consul tokens into URLs, and the URLs into their errors.
     """
@@ -152,7 +153,7 @@ def without_tokens(text: str) -> str:
 
 
 class Secret:
-    """A text that never shows itself: `repr()`, `str()` and f-strings give `***`."""
+    """A string that is never printed: `repr()`, `str()` and f-strings give `***`."""
 
     __slots__ = ("_value",)
 
@@ -160,7 +161,7 @@ class Secret:
         self._value = value
 
     def reveal(self) -> str:
-        """Return the text; only for the place where it leaves the program, or is computed with."""
+        """Return the string; call it only where that leaves the program or is computed with."""
         return self._value
 
     def __repr__(self) -> str:

@@ -1,32 +1,32 @@
 """Where everything is on a node: files and directories, sockets, units and ports.
 
-A path has its name here, and modules use the name, so that this file is also the list of what the
-program touches on a machine. Three directories say how long a file lasts:
+Every path has a name here, and modules use that name, so this file is also the list of what the
+program touches on a machine. Three directories determine how long a file lasts:
 
 - /etc/nodeagent: what the operator gives the node;
-- /var/lib/nodeagent (`STATE`): what must outlast a reboot;
-- /run/nodeagent (`RUN`): what is true for one boot only.
+- /var/lib/nodeagent (`STATE`): what must survive a reboot;
+- /run/nodeagent (`RUN`): what is valid for one boot only.
 
-`reset` removes all three. A new file in `STATE` that is right for this one machine only has to be
-added to two lists: of what is removed from images (`operations/provision/machine_image.py`), and of what is put aside
-when a disk was copied as it was (`agent/cloned_disk.py`).
+`reset` removes all three. A new file in `STATE` that is valid only for this one machine has to be
+added to two lists: the files that are removed from machine images
+(`operations/provision/machine_image.py`), and those that are moved away when a disk was cloned
+(`agent/cloned_disk.py`).
 """
 
 from pathlib import Path
 
-# The operator's
+# Configuration
 
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
-DISKS = Path("/etc/nodeagent/disks.json")  # ours: which disks STATE and the Engine's data are on
-PORTS = Path(
-    "/etc/nodeagent/ports"
-)  # ours: the rules for published ports, see features/ports/step.py
+DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and the data-root
+# The agent's: the firewall rules for published ports, see features/ports/step.py.
+PORTS = Path("/etc/nodeagent/ports")
 
 # The machine
 
 MACHINE_ID = Path("/etc/machine-id")
-INSTANCE_ID = Path("/var/lib/cloud/data/instance-id")  # the provider's, as cloud-init has it
+INSTANCE_ID = Path("/var/lib/cloud/data/instance-id")  # the provider's id, from cloud-init
 PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 IN_CONTAINER = Path("/run/systemd/container")  # https://systemd.io/CONTAINER_INTERFACE/
@@ -44,10 +44,10 @@ CLOUD_INIT_ENABLED = Path("/run/cloud-init/enabled")
 CLOUD_INIT_RESULT = Path("/run/cloud-init/result.json")  # written when cloud-init has ended
 CLOUD_INIT_SCRIPT = Path("/var/lib/cloud/scripts/per-boot/nodeagent")  # removed once it succeeded
 
-# Where Debian's prometheus-node-exporter looks for metrics of other programs.
+# Where Debian's prometheus-node-exporter reads the metrics of other programs.
 METRICS = Path("/var/lib/prometheus/node-exporter/nodeagent.prom")
 
-# They keep packages from restarting an Engine outside of its node's turn.
+# These keep package upgrades from restarting an Engine outside of its node's update slot.
 UNATTENDED_UPGRADES = Path("/etc/apt/apt.conf.d/99nodeagent")
 NEEDRESTART = Path("/etc/needrestart/conf.d/nodeagent.conf")
 REBOOT_REQUIRED = Path("/run/reboot-required")  # Debian's and Ubuntu's packages write it
@@ -61,7 +61,7 @@ ENGINE_AUTHORITIES = ENGINE_TLS / "ca.pem"
 ENGINE_CERTIFICATE = ENGINE_TLS / "node.pem"  # followed by its private key
 ENGINE_ENVIRONMENT = Path("/etc/nodeagent/engine.env")  # dockerd's token for Consul
 
-# Units, and what is beside them
+# systemd units and drop-ins
 
 UNITS = Path("/etc/systemd/system")
 ENGINE_DROP_IN = UNITS / "docker.service.d" / "nodeagent.conf"
@@ -69,7 +69,7 @@ ENGINE_PORT_SOCKET = UNITS / "nodeagent-engine-port.socket"
 SYSTEM_ENGINE_AT_BOOT = UNITS / "multi-user.target.wants" / "nodeagent-engine.service"
 SYSTEM_ENGINE_DROP_IN = UNITS / "nodeagent-engine.service.d" / "nodeagent.conf"
 CONSUL_DROP_IN = UNITS / "nodeagent-consul.service.d" / "nodeagent.conf"
-# Consul may end by itself, and is not started again until the next boot.
+# With this drop-in, systemd does not restart Consul when it exits, until the next boot.
 CONSUL_MAY_END = Path("/run/systemd/system/nodeagent-consul.service.d/may-end.conf")
 
 ENGINE_UNIT = "docker.service"
@@ -81,7 +81,7 @@ GRUB_UNIT = "nodeagent-grub.service"
 METADATA_BLOCK_UNIT = "nodeagent-guard.service"
 PORTS_UNIT = "nodeagent-ports.service"  # the step `ports` writes it
 UPDATE_UNIT = "nodeagent-update.service"
-BASELINE_UNIT = "nodeagent-picture.service"  # has no file: the agent makes it with systemd-run
+BASELINE_UNIT = "nodeagent-picture.service"  # transient: the agent starts it with systemd-run
 FDB_REPAIR_UNIT = "nodeagent-rows.service"  # likewise
 COMPILE_UNIT = "nodeagent-compile.service"  # likewise
 SHUTDOWN_DRAIN_UNIT = "nodeagent-farewell.service"  # likewise
@@ -96,8 +96,8 @@ AGENT_UNIT = "nodeagent.service"
 
 PROGRAM = Path("/opt/nodeagent")
 LAUNCHER = PROGRAM / "nodeagent"  # the script that starts the installed release
-PACKAGES_PENDING = PROGRAM / "packages-pending"  # of user-data; locked while apt installs them
-RELEASES = PROGRAM / "release"  # the files of releases, for new machines that ask for them
+PACKAGES_PENDING = PROGRAM / "packages-pending"  # from user-data; locked while apt installs them
+RELEASES = PROGRAM / "release"  # the release files, which new machines download from here
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
 RESTORE_FILES = PROGRAM / "restore"  # the backup that is being restored, by its SHA-256
 COMMAND = Path("/usr/local/bin/nodeagent")  # a link to LAUNCHER
@@ -109,52 +109,47 @@ SHELL_FILES = (  # completions and the manual page, where shells and man look fo
     Path("/usr/share/man/man1/nodeagent.1"),
 )
 
-# What lasts: about this node
+# Persistent state: the node
 
 STATE = Path("/var/lib/nodeagent")
-IDENTITY = STATE / "identity.json"  # whose state this is: see steps/node/identity.py
-QUARANTINE = (
-    STATE / "aside"
-)  # what came with a copied disk or has become useless, in numbered folders
+IDENTITY = STATE / "identity.json"  # the machine that STATE belongs to: steps/node/identity.py
+QUARANTINE = STATE / "aside"  # state from a cloned disk, or obsolete state, in numbered folders
 PAUSED = STATE / "paused"  # since when, by whom and why: see converge/pause.py
-KERNEL_REBOOT = STATE / "kernel-reboot"  # in which boot this node asked for its one reboot
-SWARM_MODE = STATE / "swarm-mode"  # classic or native: what this node became
-OWN_MTU = STATE / "own-mtu"  # that of the cluster address, where it has been below 1500
-CLUSTER_MTU = STATE / "cluster-mtu"  # the smallest of all nodes, where that is below 1500
+KERNEL_REBOOT = STATE / "kernel-reboot"  # the boot in which this node requested its one reboot
+SWARM_MODE = STATE / "swarm-mode"  # classic or native: the kind of Swarm that this node is in
+OWN_MTU = STATE / "own-mtu"  # the cluster interface's MTU, if it has been below 1500
+CLUSTER_MTU = STATE / "cluster-mtu"  # the smallest MTU of all nodes, if that is below 1500
 DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
-SNAPSHOTS = (
-    STATE / "pictures.json"
-)  # of this node, for `diagnose` and `changes`: diagnose/baseline/snapshot_history.py
+# This node's snapshot history, for `diagnose` and `changes`: diagnose/baseline/snapshot_history.py.
+SNAPSHOTS = STATE / "pictures.json"
 UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and done
-UPDATE_SLOT = STATE / "update-turn"  # which turn it is to make use of
-UPDATE_REQUESTED = STATE / "update-asked"  # when somebody typed `nodeagent update --now` here
-DRAINED_AT_SHUTDOWN = STATE / "went-down"  # the boot at whose end this node asked to be drained
-TRAITS_PUBLISHED = (
-    STATE / "traits-told"
-)  # the servers may know labels of this node: steps/swarm/node_labels.py
-ADOPTED = STATE / "adopted.json"  # its Engine was in its Swarm before: see steps/node/adoption.py
-BAKED = (
-    STATE / "baked.yaml"
-)  # what this machine's image was baked with: operations/provision/baked_settings.py
-RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or set aside, by date
+UPDATE_SLOT = STATE / "update-turn"  # the update slot that nodeagent-update.service is to use
+UPDATE_REQUESTED = STATE / "update-asked"  # when `nodeagent update --now` was run here
+DRAINED_AT_SHUTDOWN = STATE / "went-down"  # the boot whose shutdown requested a drain
+# Exists if the servers may know labels of this node: steps/swarm/node_labels.py.
+TRAITS_PUBLISHED = STATE / "traits-told"
+ADOPTED = STATE / "adopted.json"  # its Engine was already in a Swarm: steps/node/adoption.py
+# The settings that this machine's image was baked with: operations/provision/baked_settings.py.
+BAKED = STATE / "baked.yaml"
+RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see features/backups/retention.py
-BACKUP_WORK = STATE / "backup-work"  # while one is taken
+BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
-SPARE_BYTES = 256 << 20  # what backups leave of their disk
+SPARE_BYTES = 256 << 20  # the disk space that backups leave free
 
-# What lasts: the user's Engine
+# Persistent state: the user's Engine
 
 ENGINE_RECORD = STATE / "engine-options.json"  # which options in daemon.json are the program's
 ORIGINALS = STATE / "originals"  # the owner's files as they were, and specs that were replaced
 ORIGINAL_DAEMON_JSON = ORIGINALS / "daemon.json"
-REVERTED_FILES = ORIGINALS / "taken-back"  # what `changes --take-back` replaced, by path and number
-ENGINE_REQUEST = STATE / "engine-request.pem"  # a worker's key, and what the servers are to sign
-ENGINE_SIGNED = STATE / "engine-signed.pem"  # what they answered: certificate, key, CAs
+REVERTED_FILES = ORIGINALS / "taken-back"  # files that `changes` reverted, by path and number
+ENGINE_REQUEST = STATE / "engine-request.pem"  # a worker's key and its signing request
+ENGINE_SIGNED = STATE / "engine-signed.pem"  # the servers' response: certificate, key, CAs
 
-# What lasts: Consul and the System Engine
+# Persistent state: Consul and the System Engine
 
-NODE_TOKEN = STATE / "node-token.json"  # the tokens that this node has made for itself
+NODE_TOKEN = STATE / "node-token.json"  # the tokens that this node has generated for itself
 IMAGES = STATE / "images"  # archives, by their SHA-256
 CONSUL_ARCHIVE = IMAGES / "consul.json"  # which archive is Consul's, if the spec does not say it
 SYSTEM_CONTAINERS = STATE / "engine" / "data" / "containers"
@@ -167,68 +162,63 @@ CONSUL_CERTIFICATE = CONSUL / "config" / "node.pem"  # followed by its private k
 CONSUL_CANDIDATE = CONSUL / "config" / "candidate" / "consul.json"  # to be validated before use
 CONSUL_DATA = CONSUL / "data"
 CONSUL_KEYRING = CONSUL_DATA / "serf" / "local.keyring"
-CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # whom its gossip has met
-CONSUL_TOKENS = CONSUL / "tokens.json"  # those that this program shows to Consul
+CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # the gossip members that it has seen
+CONSUL_TOKENS = CONSUL / "tokens.json"  # the tokens that this program sends to Consul
 VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see steps/consul/voter_names.py
-CONSUL_BINARY = CONSUL / "bin" / "consul"  # where systemd runs it
-CONSUL_BINARY_OF = CONSUL_BINARY.with_suffix(".sha256")  # what it was made from
+CONSUL_BINARY = CONSUL / "bin" / "consul"  # used if systemd runs Consul
+CONSUL_BINARY_OF = CONSUL_BINARY.with_suffix(".sha256")  # what it was extracted from
 
-# What is true for one boot: the agent
+# For one boot: the agent
 
 RUN = Path("/run/nodeagent")
 METADATA = RUN / "metadata.json"  # what the provider's metadata service answered
 STATUS = RUN / "status.json"  # for `nodeagent status`
-STEPS_SOCKET = RUN / "steps.sock"  # where the agent tells how its steps stand
-PLAN_SOCKET = RUN / "plan.sock"  # and here what they would change
+STEPS_SOCKET = RUN / "steps.sock"  # where the agent reports the state of its steps
+PLAN_SOCKET = RUN / "plan.sock"  # where it reports what they would change
 LOCK = RUN / "lock"  # locked during a round
-ALIVE = RUN / "alive"  # locked by the agent as long as it lives
-SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while PICTURES is brought up to date
-BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is
+ALIVE = RUN / "alive"  # locked by the agent as long as it runs
+SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while SNAPSHOTS is updated
+BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is updated
 BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
-RESTORE_PROGRESS = RUN / "restore.json"  # what the restoration waits for
+RESTORE_PROGRESS = RUN / "restore.json"  # what the restore is waiting for
 RESTORE_SEEN = RUN / "restore-seen"  # the restore for which a restart of the Engine is planned
 REBOOT_REQUESTED = RUN / "reboot-asked"
 
-# What is true for one boot: work that was begun. A step writes the file before a change that takes
-# effect only with a restart or reload, so that this is made up for after a kill.
+# For one boot: markers of pending reloads and restarts. A step writes the marker before a change
+# that takes effect only with a restart or reload, so that this still happens after a kill.
 
 ENGINE_RESTART_PENDING = RUN / "engine-restart-pending"
-PORT_PENDING = RUN / "engine-port-pending"  # the port's files have changed, and are not yet read
+PORT_PENDING = RUN / "engine-port-pending"  # the port's files have changed, and are not loaded
 CONSUL_RELOAD_PENDING = RUN / "consul-reload-pending"
-CONSUL_DROP_IN_PENDING = RUN / "consul-drop-in-unread"  # by systemd, since it was changed
+CONSUL_DROP_IN_PENDING = RUN / "consul-drop-in-unread"  # systemd has not read the changed file
 CONSUL_RESTART_PENDING = RUN / "consul-restart-pending"
-CONSUL_IN_ENGINE = RUN / "consul-in-engine"  # until the next boot, whatever starts with that
-PORTS_RELOAD_PENDING = RUN / "ports-unread"  # the files in PORTS, by their unit
-PORTS_UNITS_PENDING = RUN / "ports-units-unread"  # that unit and its drop-in, by systemd
+CONSUL_IN_ENGINE = RUN / "consul-in-engine"  # Consul stays in the System Engine until the next boot
+PORTS_RELOAD_PENDING = RUN / "ports-unread"  # the files in PORTS are not loaded by their unit
+PORTS_UNITS_PENDING = RUN / "ports-units-unread"  # systemd has not read that unit and its drop-in
 RESOLVED_RESTART_PENDING = RUN / "resolved-restart-pending"
 
-# What is true for one boot: observations that one look cannot make
+# For one boot: what a single observation cannot find out
 
-OPTIONS_CANDIDATE = RUN / "daemon.json.candidate"  # shown to dockerd before it is used
+OPTIONS_CANDIDATE = RUN / "daemon.json.candidate"  # validated by dockerd before it is used
 ENGINE_RAN = RUN / "engine-ran"  # the options with which the Engine has started
 STORE_READY = RUN / "engine-store-ready"  # Consul has the Engine's token
-STORE_MISSED = RUN / "engine-store-missed"  # the Engine has started without its store
-STOPPED_CONTAINERS_CHECKED = (
-    RUN / "stranded-seen"
-)  # after which start of it the containers were looked at
+STORE_MISSED = RUN / "engine-store-missed"  # the Engine started without its cluster store
+# The last start of the Engine after which its containers were checked.
+STOPPED_CONTAINERS_CHECKED = RUN / "stranded-seen"
 
-# These hold the time since when something is wrong. It is acted on only after a while.
+# For one boot: markers of grace periods. Each holds the time since when a fault has been seen.
 
-MANAGER_MISMATCH = (
-    RUN / "swarm-manager-doubt"
-)  # the Swarm's manager and Consul contradict each other
+MANAGER_MISMATCH = RUN / "swarm-manager-doubt"  # the Swarm's manager and Consul disagree
 CONSUL_HUNG = RUN / "consul-hung"  # Consul or the System Engine does not answer
-STALE_NODE_STATUS = (
-    RUN / "unheard"
-)  # nodes that the Swarm wrongly lists as down, or under other names
-MTU_MISMATCH = RUN / "mtu-doubt"  # the interface has another MTU than OWN_MTU says
+STALE_NODE_STATUS = RUN / "unheard"  # the Swarm wrongly lists nodes as down, or under other names
+MTU_MISMATCH = RUN / "mtu-doubt"  # the interface's MTU differs from OWN_MTU
 HOSTNAME_MISMATCH = RUN / "misnamed"  # the Swarm has another name for this node
-REQUEST_SEEN = RUN / "request-seen"  # a worker's, which Consul's leader has not answered
+REQUEST_SEEN = RUN / "request-seen"  # Consul's leader has not answered a worker's request
 QUORUM_LOST = RUN / "quorum-lost"  # too few of the cluster's servers are alive
 CONSUL_LEGACY_ACLS = RUN / "consul-legacy-acls"  # a server has a leader, but no ACL system
-CONSUL_ALONE = RUN / "consul-alone"  # Consul met nobody, though it asks a cloud's list of machines
+CONSUL_ALONE = RUN / "consul-alone"  # Consul has found no other member through cloud auto-join
 
-PORTS_TABLES = ("nodeagent", "nodeagent_held")  # of nftables; they follow from the spec
+PORTS_TABLES = ("nodeagent", "nodeagent_held")  # nftables tables, generated from the spec
 
 # Sockets
 
@@ -238,7 +228,7 @@ SYSTEM_ENGINE_SOCKET = Path("/run/nodeagent-engine/docker.sock")
 # Ports. docs/security.md says which of them a firewall has to let through.
 
 ENGINE_PORT = 2376  # an Engine of a classic Swarm, with TLS: IANA's `docker-s`
-CLASSIC_MANAGER_PORT = 4000  # where managers take the Docker API for the whole cluster
+CLASSIC_MANAGER_PORT = 4000  # where managers serve the Docker API for the whole cluster
 # These three are Docker's, and the same in every native Swarm:
 # https://docs.docker.com/engine/swarm/swarm-tutorial/#open-protocols-and-ports-between-the-hosts
 SWARM_MANAGER_PORT = 2377
@@ -257,17 +247,17 @@ def _consul_port_offset() -> int:
 CONSUL_OFFSET_FILE = PROGRAM / "consul-port-offset"
 CONSUL_OFFSET = _consul_port_offset()
 # Added to Consul's defaults: https://developer.hashicorp.com/consul/docs/install/ports
-CONSUL_RPC_PORT = 8300 + CONSUL_OFFSET  # servers' own: raft, and the requests that others pass on
+CONSUL_RPC_PORT = 8300 + CONSUL_OFFSET  # servers only: Raft, and the requests that clients forward
 CONSUL_GOSSIP_PORT = 8301 + CONSUL_OFFSET  # TCP and UDP, on every node
 CONSUL_HTTP_PORT = 8500 + CONSUL_OFFSET
 CONSUL_GRPC_TLS_PORT = 8503 + CONSUL_OFFSET  # on servers since 1.14
 CONSUL_DNS_PORT = 8600 + CONSUL_OFFSET
 CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
-FILES_PORT = 8310  # where servers give new machines the program and Consul's image
+FILES_PORT = 8310  # the artifact server: the program and Consul's image, for new machines
 
 
 def is_marker(path: Path) -> bool:
-    """Whether a file only holds what the agent has to remember until the next boot."""
+    """Whether a file is a marker: it only holds what the agent records until the next boot."""
     return path.is_relative_to(RUN) and path != OPTIONS_CANDIDATE  # dockerd reads that one
 
 

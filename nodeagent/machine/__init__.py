@@ -1,1 +1,1 @@
-"""All that is outside the program: protocols, the plain data they speak in, and the adapters."""
+"""Access to everything outside the program: protocols, their data types, and the adapters."""

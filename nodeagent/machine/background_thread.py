@@ -1,4 +1,4 @@
-"""Threads that go on beside the agent's loop until the process ends."""
+"""Runs work in background threads of the agent, and restarts it after a crash."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from collections.abc import Callable
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 60.0  # after a crash: what has crashed once may do so at once again
+PAUSE_S = 60.0  # what has crashed once may crash again at once
 
-Work = Callable[[threading.Event], None]  # goes on until the event is set
+Work = Callable[[threading.Event], None]  # runs until the event is set
 
 
 def start(name: str, work: Work, stop: threading.Event) -> None:
-    """Do this work in a thread of its own; see `keep_up`."""
+    """Start a daemon thread that runs `work` until `stop` is set; see `run_with_restarts`."""
     threading.Thread(target=keep_up, args=(work, stop), name=name, daemon=True).start()
 
 
 def keep_up(work: Work, stop: threading.Event) -> None:
-    """Do this work, and begin again after a crash.
+    """Run `work` until `stop` is set, and run it again after a crash.
 
-    Consul's list would stay as it was at the crash, and nobody would see it.
+    Otherwise the services in Consul would stay as they were at the crash, and nobody would notice.
     """
     while not stop.is_set():
         try:
             work(stop)
-        except Exception:  # whatever it is, the next look may go well
-            log.exception("a mistake in nodeagent; it goes on in %d s", PAUSE_S)
+        except Exception:  # whatever it is, the next attempt may succeed
+            log.exception("internal error in nodeagent; retrying in %d s", PAUSE_S)
             stop.wait(PAUSE_S)

@@ -1,8 +1,9 @@
-"""Whether a bolt database is whole: containerd, the Engine and Consul each keep some.
+"""Detects damage in bolt databases, which containerd, the Engine and Consul all use.
 
-A power cut can leave one cut off or with pages of something else, and its daemon then ends with a
-panic that names no file. The format is that of https://github.com/etcd-io/bbolt (`internal/common`,
-`Page` and `Meta`): the first two pages describe the file, and are written in turns.
+A power cut can leave a database truncated or with pages of other data, and its daemon then exits
+with a panic that names no file. The format is that of https://github.com/etcd-io/bbolt
+(`internal/common`, `Page` and `Meta`): the first two pages are meta pages, which describe the file
+and are written alternately.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from typing import NamedTuple
 
 MAGIC = 0xED0CDAED
 VERSION = 2
-# Of a page: its number, its kind, counts. Of a description: magic, version, page size, flags, the
-# roots of the buckets, the free pages, how many pages there are, the transaction, the checksum.
+# A page header has the page's number, its type, and counts. The meta data has: magic, version, page
+# size, flags, the root bucket, the free list, the number of pages, the transaction, the checksum.
 PAGE = struct.Struct("<QHHI")
 META = struct.Struct("<IIIIQQQQQQ")
-PAGE_SIZES = (4096, 16384, 65536)  # bolt takes the machine's
-HEAD_BYTES = PAGE_SIZES[-1] + PAGE.size + META.size  # has both descriptions
+PAGE_SIZES = (4096, 16384, 65536)  # bolt uses the machine's page size
+HEAD_BYTES = PAGE_SIZES[-1] + PAGE.size + META.size  # enough for both meta pages
 EMPTY = "is empty"
 
 
@@ -28,13 +29,13 @@ class _Meta(NamedTuple):
 
 
 def trouble(head: bytes, size_bytes: int) -> str:
-    """Return why nobody can open a database; "" if it looks whole.
+    """Return why a database cannot be opened; "" if it looks intact.
 
-    `head` are its first HEAD_BYTES, or all of it. The pages behind them are not looked at.
+    `head` is its first HEAD_BYTES, or all of it if it is shorter. Later pages are not checked.
     """
     if not head.strip(b"\0"):
         return EMPTY
-    metas = [meta for offset in (0, *PAGE_SIZES) if (meta := _meta(head[offset:]))]
+    metas = [meta for offset in (0, *PAGE_SIZES) if (meta := _parse_meta(head[offset:]))]
     if not metas:
         return "is no database"
     newest = max(metas, key=lambda meta: meta.transaction)
@@ -44,19 +45,19 @@ def trouble(head: bytes, size_bytes: int) -> str:
     return ""
 
 
-def _meta(page: bytes) -> _Meta | None:
-    """Return the description in a page; None if there is none, or its checksum is wrong."""
-    described = page[PAGE.size : PAGE.size + META.size]
-    if len(described) < META.size:
+def _parse_meta(page: bytes) -> _Meta | None:
+    """Return the meta data in a page; None if there is none, or its checksum is wrong."""
+    packed = page[PAGE.size : PAGE.size + META.size]
+    if len(packed) < META.size:
         return None
-    magic, version, page_size, *_, pages, transaction, checksum = META.unpack(described)
-    if (magic, version) != (MAGIC, VERSION) or checksum != _fnv(described[:-8]):
+    magic, version, page_size, *_, pages, transaction, checksum = META.unpack(packed)
+    if (magic, version) != (MAGIC, VERSION) or checksum != _fnv1a(packed[:-8]):
         return None
     return _Meta(page_size, pages, transaction)
 
 
-def _fnv(data: bytes) -> int:
-    """Return the checksum FNV-1a of 64 bits (http://www.isthe.com/chongo/tech/comp/fnv/)."""
+def _fnv1a(data: bytes) -> int:
+    """Return the 64-bit FNV-1a checksum (http://www.isthe.com/chongo/tech/comp/fnv/)."""
     checksum = 0xCBF29CE484222325
     for byte in data:
         checksum = ((checksum ^ byte) * 0x100000001B3) & 0xFFFFFFFFFFFFFFFF

@@ -1,7 +1,7 @@
-"""What any Consul agent shows of itself: its ports, its first page, its members, its raft.
+"""Parses the responses of a Consul agent: its ports, index page, members and Raft state.
 
-The adapter (`adapters/consul.py`) and the facts of `diagnose` ask Consul each in their own way, and
-read the answers by the functions here. Nothing in this module makes a call.
+The adapter (`adapters/consul.py`) and the facts of `diagnose` both read Consul's responses with
+these functions. Nothing in this module makes a request.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ PORTS = (
 # How Consul reports a node whose gossip is encrypted with a key that is not in its keyring.
 WRONG_GOSSIP_KEY = "keys could decrypt"
 
-# The status of a member in gossip, as a number: hashicorp/serf, MemberStatus.
+# The numeric status of a gossip member: hashicorp/serf, MemberStatus.
 MEMBER_STATUS = {1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 
 
 @dataclass(frozen=True, order=True)
 class RaftServer:
-    """One server in the configuration of raft; they are in order of their ids."""
+    """One server in the Raft configuration; servers sort by their ids."""
 
     id: str  # Consul's node id
     address: str  # without the port
@@ -38,16 +38,16 @@ class RaftServer:
 
 
 def section(data: JsonObject, *keys: str) -> JsonObject:
-    """Return the object below these keys, one inside the other; {} where one is missing or null."""
+    """Return the JSON object at this path of keys; {} if a key is missing or null."""
     for key in keys:
         data = data.get(key) or {}
     return data
 
 
 def dns_place(config: JsonObject) -> tuple[str, int]:
-    """Return the address and the port at which a Consul with this configuration answers by DNS.
+    """Return the address and port at which a Consul with this configuration serves DNS.
 
-    A port of 1 stands for none: nobody answers there.
+    If DNS is disabled the port is 1, on which nothing answers.
     """
     address = section(config, "addresses").get("dns") or "127.0.0.1"
     port = int(section(config, "ports").get("dns") or paths.CONSUL_DNS_PORT)
@@ -55,29 +55,30 @@ def dns_place(config: JsonObject) -> tuple[str, int]:
 
 
 def is_consul_page(page: str) -> bool:
-    """Whether the first page of an HTTP server is Consul's.
+    """Whether the index page of an HTTP server is Consul's.
 
-    Without the web UI that page is `Consul Agent`; with it, it leads to `/ui/`.
+    Without the web UI that page says `Consul Agent`; with it, it redirects to `/ui/`.
     """
     return "Consul" in page or "/ui/" in page
 
 
 def members_in(entries: Iterable[JsonObject]) -> tuple[Member, ...]:
-    """Read the answer of `GET /v1/agent/members`, without the members that have left.
+    """Parse the response to `GET /v1/agent/members`, without the members that have left.
 
-    Whoever has the gossip key chooses what he is called. A name that Consul itself gives to none
-    stays out: it would stand in sentences and in the log (hashicorp/serf, `validateNodeName`).
+    Anyone with the gossip key can choose any node name. Members whose names Consul itself would
+    reject are left out, because names end up in messages and in the log (hashicorp/serf,
+    `validateNodeName`).
     """
     members = []
     for entry in entries:
-        is_name = re.fullmatch(r"[A-Za-z0-9.-]{1,128}", entry["Name"])
-        if is_name and member_status(entry) != "left":
+        is_valid_name = re.fullmatch(r"[A-Za-z0-9.-]{1,128}", entry["Name"])
+        if is_valid_name and member_status(entry) != "left":
             members.append(member_of(entry))
     return tuple(members)
 
 
 def member_of(entry: JsonObject) -> Member:
-    """Read one entry of `GET /v1/agent/members`."""
+    """Parse one entry of `GET /v1/agent/members`."""
     tags = section(entry, "Tags")
     build = tags.get("build", "")  # VERSION:REVISION
     return Member(
@@ -96,30 +97,30 @@ def member_status(entry: JsonObject) -> str:
 
 
 def raft_stats(agent_self: JsonObject) -> JsonObject:
-    """Return what a server tells of its raft in `GET /v1/agent/self`, all of it text.
+    """Return the Raft statistics in `GET /v1/agent/self`, whose values are all strings.
 
-    A client, which is no server, has none: {}.
+    A Consul client has none: {}.
     """
     return section(agent_self, "Stats", "raft")
 
 
 def raft_servers(stats: JsonObject) -> list[RaftServer]:
-    """Return the servers of raft, as one server knows them by itself, without a leader.
+    """Return the Raft configuration as one server knows it locally, which needs no leader.
 
-    Consul shows them as Go prints them: `[{Suffrage:Voter ID:… Address:10.10.0.11:8300} …]`.
+    Consul shows it as Go prints it: `[{Suffrage:Voter ID:… Address:10.10.0.11:8300} …]`.
     """
     printed = stats.get("latest_configuration", "")
-    rows = re.findall(r"Suffrage:(\S+) ID:(\S*) Address:([^:}]+)", printed)
+    matches = re.findall(r"Suffrage:(\S+) ID:(\S*) Address:([^:}]+)", printed)
     servers = []
-    for suffrage, id_, address in rows:
+    for suffrage, id_, address in matches:
         is_voter = suffrage == "Voter"
         servers.append(RaftServer(id_, address, is_voter))
     return servers
 
 
 def majority(voters: int) -> int:
-    """Return how many of these servers raft needs to elect a leader and to write anything.
+    """Return how many of these voters Raft needs to elect a leader and to commit a write.
 
-    Consul's servers and the managers of a native Swarm have a raft each.
+    It applies to Consul's servers and to the managers of a native Swarm, which each run Raft.
     """
     return voters // 2 + 1

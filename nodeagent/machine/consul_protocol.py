@@ -1,17 +1,18 @@
-"""The protocol of the local Consul agent: what the program asks of Consul, and has it do.
+"""The protocol of the local Consul agent: the requests that the program makes to Consul.
 
-The adapter is `adapters/consul.py`, and the tests' stand-in is `FakeConsul`. The rules that hold
-for all protocols (time-outs, errors, what is absent) are in `protocols.py`.
+The adapter is `adapters/consul.py`, and the tests' stand-in is `FakeConsul`. The rules for all
+protocols (timeouts, errors, absent things) are in `protocols.py`.
 
-Calls differ in what they need of the cluster, and an adapter must keep them apart:
+The calls differ in what they need from the cluster, and an adapter must preserve the difference:
 
-- About the agent itself: `self`, `members`, `join`, `leave`, `raft` and `reload`. The agent answers
-  them alone, so they work while Consul has no leader. They show the agent's recovery token.
-- About the cluster: nearly all others. Take it that they need a leader, and raise HostError without
-  one. They show this node's own token, and Consul leaves out of its answers whatever that token may
-  not read.
-- Past Consul's API: `is_open`, `knock` and `greet` talk to other nodes directly, to find out why
-  there is no leader.
+- Calls about the agent itself: `self`, `members`, `join`, `leave`, `raft` and `reload`. The agent
+  answers them locally, so they work while Consul has no leader. They send the agent's recovery
+  token.
+- Calls about the cluster: nearly all others. Assume that they need a leader, and raise HostError
+  without one. They send this node's own token, and Consul leaves out of its responses whatever that
+  token may not read.
+- Probes of other nodes: `is_rpc_port_open`, `probe_gossip` and `probe_tls` contact those nodes
+  directly, to find out why there is no leader.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ class ConsulAgent(Protocol):
     def self(self) -> ConsulSelf | None:
         """Describe the agent; None when nothing listens on its port.
 
-        Raises HostError when something listens there that is not Consul, and Denied when it has
-        another recovery token than this node shows.
+        Raises HostError when something other than Consul listens there, and AccessDenied when the
+        agent does not accept this node's recovery token.
         """
 
     def leader(self) -> str:
@@ -60,13 +61,13 @@ class ConsulAgent(Protocol):
         """Join the gossip pool of the node at this address."""
 
     def leave(self) -> None:
-        """Leave the cluster for good: a server gives up its vote. The agent's process ends."""
+        """Leave the cluster for good: a server gives up its vote. The agent's process exits."""
 
     def force_leave(self, name: str) -> None:
-        """Count a dead member as one that left, which takes a server's vote from it.
+        """Mark a failed member as having left, which removes a server's vote.
 
-        `min_quorum` does not hold it back. A member that Consul does not know is no error, and one
-        that is alive comes back by itself.
+        `min_quorum` does not prevent this. An unknown member is not an error, and a member that is
+        alive rejoins by itself.
         """
 
     def reload(self) -> None:
@@ -75,65 +76,67 @@ class ConsulAgent(Protocol):
     # Raft: the servers' quorum
 
     def voters(self) -> Mapping[str, str]:
-        """Return the servers with a vote: their names by their node ids.
+        """Return the names of the servers that have a vote, by their node ids.
 
-        This can be fewer than the servers in the gossip pool. Consul finds the names by the
-        servers' addresses, so a new machine can have the name of one that had its address before.
+        These can be fewer than the servers in the gossip pool. Consul finds the names by the
+        servers' addresses, so a new machine can be listed under the name of one that had its
+        address before.
         """
 
     def raft(self) -> Raft:
-        """Return what this server has on its disk of the quorum, whether or not there is a leader.
+        """Return the Raft state on this server's disk, whether or not there is a leader.
 
-        The servers have their addresses for names.
+        The name of each peer is its address.
         """
 
     def min_quorum(self) -> int:
         """Return the autopilot's `MinQuorum`.
 
-        The autopilot takes the vote from dead servers, but never leaves fewer voters than this.
+        The autopilot removes dead servers from the voters, but never leaves fewer than this.
         """
 
     def set_min_quorum(self, servers: int) -> None:
         """Set the autopilot's `MinQuorum` and keep its other settings."""
 
-    # Other nodes, asked directly
+    # Probes of other nodes
 
     def is_open(self, address: str) -> bool:
-        """Whether a server's RPC port takes connections at this address.
+        """Whether a server's RPC port accepts connections at this address.
 
-        A server that is cut off from gossip can still answer there, so it is not gone.
+        A server that is cut off from gossip can still answer there, which shows that it is not
+        gone.
         """
 
     def knock(self, address: str) -> str:
-        """Try to join the node at this address, and return why it refuses this node's gossip key.
+        """Try to join the node at this address; return the error if it rejects our gossip key.
 
-        "" stands for all else: the key is right, and the two are in one pool now, or nobody
-        answers.
+        Returns "" in all other cases: the key is right and the two nodes are now in one pool, or
+        nothing answers.
         """
 
     def greet(self, address: str, name: str) -> str:
-        """Try a TLS connection to a server, and return what is wrong with the certificates.
+        """Try a TLS handshake with a server, and return what is wrong with the certificates.
 
-        `name` is the DNS name that the server's certificate must have. "" stands for all else: the
-        certificates are right, or nobody answers.
+        `name` is the DNS name that the server's certificate must have. Returns "" in all other
+        cases: the certificates are valid, or nothing answers.
         """
 
     # The catalogue: nodes, services and their checks
 
     def nodes(self) -> Mapping[str, str]:
-        """Return every node of the catalogue, alive or not: addresses by names."""
+        """Return the address of every node in the catalogue, alive or not, by node name."""
 
     def node_ids(self) -> Mapping[str, str]:
-        """Return the id with which each node of the catalogue registered, by names.
+        """Return the id with which each node in the catalogue registered, by node name.
 
-        A machine that was made anew under an old name has another id than the catalogue.
+        A machine that was recreated under an old name has a different id from the one listed here.
         """
 
     def has_services(self, name: str) -> bool:
-        """Whether the catalogue has any service on this node, also one of the owner's."""
+        """Whether the catalogue has any service on this node, including those of the owner."""
 
     def deregister_node(self, name: str) -> None:
-        """Take a node and its services out of the catalogue; one that is alive comes back."""
+        """Remove a node and its services from the catalogue; a live node registers again."""
 
     def registrations(self, service: str) -> Mapping[str, Service]:
         """Return this service as each node registered it, healthy or not, by the node's name."""
@@ -147,21 +150,21 @@ class ConsulAgent(Protocol):
     def services(self) -> Mapping[str, Service]:
         """Return the services that this program registered on this node, by their ids.
 
-        A service whose check is gone has neither `tcp` nor `ttl_s`, so it differs from what was
-        registered and is registered anew.
+        A service whose check is gone has neither `tcp` nor `ttl_s`, so it differs from the desired
+        one and is registered again.
         """
 
     def register(self, service: Service) -> None:
         """Register a service of this node, or replace it. Its check is passing at first."""
 
     def deregister(self, service_id: str) -> None:
-        """Take a service of this node away; one that is not there is no error."""
+        """Deregister a service of this node; one that does not exist is not an error."""
 
-    def update_ttl_check(self, service_id: str, health: Health, note: str) -> None:
-        """Set the state of a service's TTL check.
+    def update_ttl_check(self, service_id: str, health: Health, output: str) -> None:
+        """Set the status of a service's TTL check.
 
-        Consul's pages show `note` beside it. Without a new call within the service's `ttl_s` the
-        check becomes critical.
+        Consul shows `output` with the check. Without another call within the service's
+        `ttl_s`, the check becomes critical.
         """
 
     def container_services(self) -> Mapping[str, Registered]:
@@ -170,7 +173,7 @@ class ConsulAgent(Protocol):
     def register_container(self, definition: JsonObject) -> None:
         """Register a service of a container, or replace it with all its checks.
 
-        `definition` is what Consul's API takes for a service, and says how its checks stand.
+        `definition` is a service definition of Consul's API, and includes the status of its checks.
         """
 
     # The key-value store and its sessions
@@ -178,63 +181,63 @@ class ConsulAgent(Protocol):
     def get(self, *prefixes: str) -> Entries:
         """Return all keys that begin with one of `prefixes`, by their full names.
 
-        It is a consistent read: the leader asks a majority first. So an answer, even an empty one,
-        proves a working quorum.
+        It is a consistent read: the leader first confirms with a majority that it is the leader. So
+        any response, even an empty one, proves a working quorum.
         """
 
     def transact(self, *ops: Op) -> bool:
-        """Do all operations or none: True if they are done, False if a check or lock failed.
+        """Apply all operations or none: True if they were applied, False if a check or lock failed.
 
-        Consul takes 64 operations at most. A refusal for want of a permission raises HostError.
+        Consul accepts at most 64 operations. A missing permission raises HostError.
         """
 
     def create_session(self, name: str, ttl_s: int) -> str:
-        """Open a session and return its id, with which `transact` takes locks.
+        """Create a session and return its id, with which `transact` acquires locks.
 
-        Consul ends the session, and releases its locks at once, if it is not renewed within
-        `ttl_s` (10 s at least; the end can come after twice that) or when this node dies.
+        Consul invalidates the session, and releases its locks at once, when this node fails or the
+        session is not renewed within `ttl_s` (at least 10 s; Consul may wait twice as long).
         """
 
     def renew_session(self, session: str) -> bool:
-        """Return False if the session has ended, and its locks with it."""
+        """Renew a session; return False if it has expired, which has released its locks."""
 
     def destroy_session(self, session: str) -> None:
-        """End a session and release its locks; one that has ended is no error."""
+        """Destroy a session and release its locks; one that has expired is not an error."""
 
     def watch(self, prefix: str, wake: Callback, stop: Event) -> None:
         """Block until `stop`, and call `wake` whenever a key below `prefix` has changed.
 
-        Also after an outage, because what changed in the meantime is unknown.
+        It also calls `wake` after an outage, because keys may have changed in the meantime.
         """
 
-    # Access control and encryption
+    # ACLs and gossip encryption
 
     def knows_token(self) -> bool | None:
-        """Whether Consul has the token that this node shows.
+        """Whether the token that this node sends exists in Consul.
 
-        None while a new cluster's first leader is still making its tokens.
+        None while a new cluster's first leader is still creating its tokens.
         """
 
     def policies(self) -> Mapping[str, str]:
-        """Return the policies that this program made: their `Policy.digest` by their names."""
+        """Return the `Policy.digest` of each policy that this program created, by policy name."""
 
     def put_policy(self, policy: Policy) -> None:
-        """Make a policy, or replace the rules of the one with this name."""
+        """Create a policy, or replace the rules of the one with this name."""
 
     def delete_policy(self, name: str) -> None:
-        """Delete a policy; one that is not there is no error."""
+        """Delete a policy; one that does not exist is not an error."""
 
     def tokens(self) -> Mapping[str, Token]:
         """Return all tokens by their accessors, without their secrets."""
 
     def put_token(self, token: Token) -> None:
-        """Make a token, or give the one with this accessor these policies.
+        """Create a token, or set the policies of the one with this accessor.
 
-        A token that exists keeps its secret.
+        An existing token keeps its secret.
         """
 
     def delete_token(self, accessor: str) -> None:
-        """Delete a token; one that is not there is no error."""
+        """Delete a token; one that does not exist is not an error."""
 
     def change_keyring(self, action: KeyringAction, key: Secret) -> None:
-        """Install, use or remove a gossip key on every living member."""
+        """Install, use or remove a gossip key on every live member."""

@@ -1,8 +1,8 @@
 """The protocols of Docker: the user's Engine, the System Engine, dockerd itself, classic Swarm.
 
-A node may have two Engines (docs/classic.md). `adapters/engine.py` implements both protocols with
-one class, so that what it learns of the Engine API serves both; the program sees of each Engine
-only what it needs there. The rules that hold for all protocols are in `protocols.py`.
+A node may have two Engines (docs/classic.md). `adapters/engine.py` implements the protocols of both
+with one class, so that they share all handling of the Engine API; each protocol has only what the
+program needs from that Engine. The rules for all protocols are in `protocols.py`.
 
 Methods marked "managers only" raise HostError on a worker, and on a manager whose Swarm has no
 leader.
@@ -32,13 +32,13 @@ from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 
 class EngineProgram(Protocol):
-    """dockerd, the program behind docker.service, whether it runs or not."""
+    """The dockerd binary that docker.service runs, whether or not it is running."""
 
     def version(self) -> str:
         """Return its version as it prints it, such as `20.10.24+dfsg1`; "" without a dockerd."""
 
     def has_consul(self) -> bool:
-        """Whether this build can keep its networks in Consul, as a classic Swarm needs it.
+        """Whether this build supports Consul as its cluster store, which a classic Swarm needs.
 
         Debian leaves that out of its later builds of 20.10.
         """
@@ -46,12 +46,12 @@ class EngineProgram(Protocol):
     def refusal(self, options: Path, command: tuple[Word, ...]) -> str:
         """Return why dockerd would not start with `options` as its daemon.json; "" if it would.
 
-        `command` is the unit's ExecStart: an option that stands both there and in the file is
-        refused, too. Nothing is started or changed.
+        `command` is the unit's ExecStart: dockerd also rejects an option that is set both there and
+        in the file. Nothing is started or changed.
         """
 
     def networks(self, data_root: str) -> tuple[str, ...]:
-        """Return the names of the networks in the Engine's own store, also while it is stopped."""
+        """Return the names in the Engine's network database, even while the Engine is stopped."""
 
 
 class SwarmEngine(Protocol):
@@ -64,12 +64,12 @@ class SwarmEngine(Protocol):
         """
 
     def log_settings(self) -> Mapping[str, LogSettings]:
-        """Return how each container's log is kept, by the container's name."""
+        """Return each container's log driver and its options, by the container's name."""
 
     def stranded(self) -> Mapping[str, str]:
-        """Return the containers that should have started with the Engine and could not.
+        """Return the containers that should have started with the Engine and failed to.
 
-        Each has the Engine's own error for a value.
+        The value for each is the Engine's error message.
         """
 
     def has_tasks(self) -> bool:
@@ -79,25 +79,25 @@ class SwarmEngine(Protocol):
         """Return the join tokens for workers and for managers; managers only."""
 
     def swarm_unlock_key(self) -> Secret:
-        """Return what a manager needs after a restart; empty without autolock. Managers only."""
+        """Return the key that unlocks a manager; empty without autolock. Managers only."""
 
     def swarm_unlock(self, key: Secret) -> None:
-        """Give a locked manager that key."""
+        """Unlock a locked manager."""
 
     def swarm_rotate_tokens(self) -> None:
-        """Replace both join tokens, which makes the old ones useless; managers only."""
+        """Replace both join tokens, which invalidates the old ones; managers only."""
 
     def swarm_is_bare(self) -> bool:
-        """Whether this manager is alone in its Swarm, without services, secrets and configs.
+        """Whether the Swarm has only this node, and no services, secrets or configs.
 
-        Such a Swarm can be left without a loss. Managers only.
+        Nothing is lost by leaving such a Swarm. Managers only.
         """
 
     def swarm_published(self) -> tuple[RunningContainer, ...]:
-        """Return the services that the Swarm publishes on every node; managers only."""
+        """Return the services that publish ports through the routing mesh; managers only."""
 
     def swarm_ingress(self) -> Mapping[str, str]:
-        """Return the driver's options of the Swarm's ingress network; none if it has none."""
+        """Return the driver options of the ingress network; empty if there is no such network."""
 
     def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
         """Remove the ingress network, if there is one, and create it with these options."""
@@ -109,30 +109,34 @@ class SwarmEngine(Protocol):
         """Return how many of a node's tasks have not ended yet; managers only."""
 
     def swarm_lacking(self) -> int:
-        """Return how many tasks the Swarm's services lack, all together; managers only."""
+        """Return how many tasks all services together are short of; managers only."""
 
     def swarm_services(self) -> tuple[SwarmService, ...]:
         """Return all services; managers only."""
 
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
-        """Return the tasks of all services, with the last ones that have ended; managers only."""
+        """Return the tasks of all services, including recently ended ones; managers only."""
 
     def swarm_attached_nodes(self) -> frozenset[str]:
         """Return the ids of nodes with standalone containers on overlay networks; managers only."""
 
     def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
-        """Return the same of each service that lacks some, by its name; managers only."""
+        """Return the tasks of each service that is short of tasks, by its name; managers only.
+
+        Recently ended tasks are included.
+        """
 
     def swarm_update(self, service: SwarmService, spec: JsonObject | None) -> str:
-        """Give a service another spec, or with None roll it back; managers only.
+        """Update a service to `spec`, or roll it back if that is None; managers only.
 
-        Nothing happens if it has changed meanwhile. Returns why the Swarm refuses, or "".
+        Nothing happens if the service has changed since it was read. Returns the error if the Swarm
+        rejects the update, else "".
         """
 
     def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
-        """Give a node this availability and these labels alone; managers only.
+        """Set a node's availability and replace all its labels; managers only.
 
-        Nothing happens if it has other ones by now than `node` says.
+        Nothing happens if its availability or labels have changed since `node` was read.
         """
 
     def swarm_change(
@@ -143,37 +147,37 @@ class SwarmEngine(Protocol):
         availability: str = "",
         labels: Mapping[str, str] | None = None,
     ) -> None:
-        """Change a node of the Swarm; managers only.
+        """Change a node's role or availability, or add labels to it; managers only.
 
-        `role` is manager or worker, `availability` active, pause or drain; "" changes nothing.
-        `labels` are added, and a label that the node has already keeps its value.
+        `role` is manager or worker, `availability` is active, pause or drain; "" changes nothing. A
+        label that the node already has keeps its value.
         """
 
     def swarm_remove(self, node_id: str) -> None:
-        """Take a node off the Swarm's list, unless it is a manager; managers only.
+        """Remove a node from the Swarm's node list, unless it is a manager; managers only.
 
-        A node that is not on the list is no error.
+        A node that is not listed is not an error.
         """
 
     def swarm_force_new(self, address: str) -> None:
         """Make this manager the only one of its Swarm, after the others were lost for good.
 
-        Services, networks, secrets and the join tokens stay. Raises HostError if this Engine is no
-        manager: Docker would make an empty Swarm.
+        Services, networks, secrets and the join tokens are kept. Raises HostError if this Engine is
+        not a manager, because Docker would then create an empty Swarm.
         """
 
     def swarm_init(self, address: str, labels: Mapping[str, str], pool: str = "") -> None:
-        """Make a Swarm with this Engine, at this address, as its first manager.
+        """Create a Swarm whose first manager is this Engine, at this address.
 
-        `labels` are the Swarm's own. `pool` is the network from which its overlay networks of 256
-        addresses each are taken; "" leaves that to the Engine.
+        `labels` are set on the Swarm itself. `pool` is the address pool from which each overlay
+        network gets 256 addresses; "" is the Engine's default.
         """
 
     def swarm_join(self, address: str, manager: str, token: str) -> None:
-        """Join the Swarm of `manager` (`ip:port`) in the role for which the token is.
+        """Join the Swarm of `manager` (`ip:port`) in the role that the token grants.
 
-        Returns when this Engine is a member. Raises HostError when it is in a Swarm already, or
-        when the join failed; that is then undone, as the Engine would go on trying on its own.
+        Returns when this Engine is a member. Raises HostError when it is already in a Swarm, or
+        when the join failed. A failed join is undone, because the Engine would keep retrying it.
         """
 
     def swarm_leave(self) -> None:
@@ -190,11 +194,11 @@ class ContainerEngine(Protocol):
     def load_image(self, archive: Path, alive: Callback) -> tuple[str, ...]:
         """Load the images of a `docker save` file and return their names.
 
-        Calls `alive` again and again while it makes progress, as it can take minutes.
+        This can take minutes, so it calls `alive` repeatedly while it makes progress.
         """
 
     def save_image(self, image: str, archive: Path) -> None:
-        """Write an image to a file that `load_image` takes."""
+        """Write an image to a file that `load_image` can load."""
 
     def pull_image(self, image: str, alive: Callback) -> None:
         """Pull an image from its registry; calls `alive` as `load_image` does."""
@@ -202,8 +206,8 @@ class ContainerEngine(Protocol):
     def remove_images(self) -> None:
         """Remove all images that no container uses.
 
-        An Engine that keeps images in containerd has them outside its data directory, so they
-        would outlive that.
+        An Engine with containerd's image store keeps them outside its data directory, so removing
+        that directory would leave them behind.
         """
 
     def container(self, name: str) -> ContainerState | None: ...
@@ -211,15 +215,15 @@ class ContainerEngine(Protocol):
         """Replace any container of that name by a new one, and start it."""
 
     def is_outdated(self, name: str) -> bool:
-        """Whether the name of a container's image means another image by now."""
+        """Whether the name of a container's image now refers to a different image."""
 
     def start_container(self, name: str) -> None: ...
     def restart_container(self, name: str) -> None: ...
     def let_end(self, name: str) -> None:
-        """Turn off a container's restart policy, so that it stays down once its process ends."""
+        """Turn off a container's restart policy, so that it stays stopped once it exits."""
 
     def remove_container(self, name: str) -> None:
-        """Stop and remove a container; one that is not there is no error."""
+        """Stop and remove a container; one that does not exist is not an error."""
 
     def execute(self, container: str, *command: str) -> None:
         """Run a command in a running container.
@@ -228,14 +232,14 @@ class ContainerEngine(Protocol):
         """
 
     def watch(self, wake: Callback, stop: Event) -> None:
-        """Block until `stop`, and call `wake` whenever a container has ended."""
+        """Block until `stop`, and call `wake` whenever a container has exited."""
 
 
 class ClassicManager(Protocol):
     """The managers of a classic Swarm, each a container on a node."""
 
     def info(self, address: str) -> ManagerInfo | None:
-        """Ask the manager on the node with this IP address; None when nothing listens there."""
+        """Describe the manager at this IP address; None when nothing listens there."""
 
-    def introduce(self, some: str, other: str) -> None:
-        """Have the Engines on the nodes with these addresses know all that either of them knows."""
+    def introduce(self, address: str, other_address: str) -> None:
+        """Make the Engines at these two addresses exchange their lists of gossip members."""

@@ -1,7 +1,7 @@
-"""What holds for dockerd, the Docker Engine's program, whoever asks it.
+"""Where dockerd is installed, how to run it for its version or a validation, and its output.
 
-The adapter `dockerd` and the facts of `diagnose` both run the program, each by its own means and
-with its own time-outs. Where the program is, how it is asked and how its answer reads stands here.
+The adapter `adapters/dockerd.py` and the facts of `diagnose` both run dockerd, each with its own
+timeouts. This module has what they share.
 """
 
 from __future__ import annotations
@@ -14,22 +14,23 @@ from nodeagent.machine.model import Word
 
 PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 
-# The first Engine that checks a file without starting: moby v23.0.0 cmd/dockerd/options.go.
+# The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0
+# cmd/dockerd/options.go.
 VALIDATE_SINCE = (23, 0)
 
-# The file, below the Engine's data-root, in which it keeps its own networks (moby libnetwork).
+# The Engine's network database, relative to its data-root (moby libnetwork).
 NETWORK_STORE = Path("network/files/local-kv.db")
 
-# The variable by which a program has its token for Consul. dockerd and classic Swarm take it in no
-# other way (libkv, consul/api).
+# The environment variable with a program's Consul token. dockerd and classic Swarm accept the token
+# in no other way (libkv, consul/api).
 CONSUL_TOKEN = "CONSUL_HTTP_TOKEN"
 
-# How a line of its log tells of a crash, the exact way first. Go's call stack follows.
+# The log lines that report a crash, the more precise pattern first. Go's stack trace follows them.
 CRASHES = (r'level=panic msg="((?:[^"\\]|\\.)*)"', r"^(?:panic|fatal error): (.*)")
 
 
 def crash_in(lines: Sequence[str]) -> str:
-    """Return why it crashed last, in the program's own words; "" if it has not."""
+    """Return the message of the last crash in dockerd's log; "" if there is none."""
     for pattern in CRASHES:
         for line in reversed(lines):
             crash = re.search(pattern, line)
@@ -48,7 +49,7 @@ def version_of(text: str) -> tuple[int, ...]:
 
 
 def version_printed(output: str) -> str:
-    """Return the version, as `20.10.24+dfsg1`, in what `dockerd --version` prints; or ""."""
+    """Return the version in the output of `dockerd --version`, such as `20.10.24+dfsg1`; or ""."""
     match = re.search(r"version ([^\s,]+)", output)
     if match is None:
         return ""
@@ -56,10 +57,10 @@ def version_printed(output: str) -> str:
 
 
 def validation(program: Path, command: Sequence[Word], options: Path) -> list[str]:
-    """Return the command that has dockerd check a file of options and end.
+    """Return the command that makes dockerd validate a daemon.json and exit.
 
-    `command` is that of the Engine's unit. Its flags are given again, because an option that
-    stands in both places is a fault that dockerd finds only if it sees both.
+    `command` is the ExecStart of the Engine's unit. Its flags are passed too, because an option
+    that is set both as a flag and in the file is an error that dockerd finds only if it sees both.
     """
     flags = [word.text for word in command[1:]]
     return [str(program), *flags, "--validate", f"--config-file={options}"]

@@ -1,4 +1,4 @@
-"""Durations, for people."""
+"""Formats durations for people."""
 
 MINUTE_S = 60
 HOUR_S = 3600
@@ -6,7 +6,7 @@ DAY_S = 86_400
 
 
 def span(duration_s: float) -> str:
-    """A duration in the largest unit that is not too coarse, rounded down: `47 h`, `2 d`."""
+    """Return a duration in the largest unit that is not too coarse, rounded down: `47 h`, `2 d`."""
     if duration_s >= 2 * DAY_S:
         return f"{duration_s // DAY_S:.0f} d"
     if duration_s >= HOUR_S:

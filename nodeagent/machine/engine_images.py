@@ -1,6 +1,6 @@
-"""The images of the user's Engine, and the disk that they lie on.
+"""The protocol for the images of the user's Engine, and the disk that they are stored on.
 
-The rules that hold for all protocols are in `protocols.py`.
+The rules for all protocols are in `protocols.py`.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from typing import Protocol
 
 @dataclass(frozen=True, kw_only=True)
 class StoredImage:
-    """One image, alike in the Engine's own store and in containerd's."""
+    """One image, in the Engine's own image store or in containerd's."""
 
     id: str  # sha256:…
     tags: tuple[str, ...] = ()  # REPOSITORY:TAG
     digests: tuple[str, ...] = ()  # REPOSITORY@sha256:…, in containerd's store also with a tag
-    size_bytes: int = 0  # with the layers that it shares with others
+    size_bytes: int = 0  # including the layers that it shares with others
     built_at: int = 0  # in s since 1970
-    is_pulled: bool = False  # the Engine shows that it came from a registry, and was not built here
-    is_held: bool = False  # by a container, running or not, or by an image that was built on it
-    task_names: tuple[str, ...] = ()  # what the containers of the Swarm's tasks call it
+    is_pulled: bool = False  # according to the Engine, it came from a registry, not a local build
+    is_held: bool = False  # by a container, running or not, or as another image's parent
+    task_names: tuple[str, ...] = ()  # the references by which Swarm tasks' containers use it
 
     @property
     def name(self) -> str:
-        """What people know it by; of a digest, the 12 digits that Docker shows."""
+        """Its name for messages; a digest is shortened to the 12 digits that Docker shows."""
         name = (*self.tags, *self.digests, self.id)[0]
         before, algorithm, digits = name.partition("sha256:")
         return f"{before}{algorithm}{digits[:12]}"
@@ -34,26 +34,28 @@ class StoredImage:
 
 @dataclass(frozen=True, kw_only=True)
 class ImageStore:
-    """Where the images are, and how much room is left there."""
+    """The images, their directory, and the free disk space there."""
 
     directory: Path
     size_bytes: int
-    free_bytes: int  # without root's reserve, as df(1) and `diagnose` count
+    free_bytes: int  # without root's reserved blocks, as df(1) and `diagnose` count it
     images: tuple[StoredImage, ...]
 
 
 class EngineImages(Protocol):
     """The images of the user's Engine, which has to be running."""
 
-    def store(self, containerd_root: Path, judged: Collection[str], /) -> ImageStore:
-        """Describe them; the Engine is asked only after images or containers have come or gone.
+    def store(self, containerd_root: Path, known_ids: Collection[str], /) -> ImageStore:
+        """Describe the images; queries the Engine only after images or containers came or went.
 
-        `containerd_root` is where the machine's containerd keeps its data, if the Engine uses that.
-        Of images whose ids are in `judged`, `is_pulled` may be left False: it costs a call each.
+        `containerd_root` is the data directory of the machine's containerd, if the Engine uses
+        that. `is_pulled` costs one request per image, so it may be left False for those whose ids
+        are in `known_ids`.
         """
 
     def remove(self, image: StoredImage) -> None:
-        """Remove an image, never by force, unless it has other tags by now.
+        """Remove an image, never by force, unless its tags have changed since it was listed.
 
-        One that the Engine refuses to remove counts as held for a while, so that others can go.
+        An image that the Engine refuses to remove counts as in use for a while, so that others are
+        removed instead.
         """

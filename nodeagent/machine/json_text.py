@@ -1,9 +1,9 @@
-"""JSON that somebody else has written: a key in Consul, a file, what a program prints.
+"""Parses untrusted JSON: values in Consul, files, and the output of other programs.
 
-Whoever can write there may write anything, and a reader expects one kind of error for it. Python's
-own decoder has others: a RecursionError for what is nested too deep, and integers so long that they
-can be read and not be written again. So all other modules read JSON by `parse`, and answers that
-quote others by `parse_answer`.
+Such a text can contain anything, and callers expect a single type of error, ValueError. Python's
+own decoder also raises RecursionError for deep nesting, and accepts integers so long that they
+cannot be written again. So all other modules read JSON with `parse`, or with `parse_response` if it
+is an API response that embeds data from many sources.
 """
 
 from __future__ import annotations
@@ -14,44 +14,45 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-MAX_LEVELS = 50  # of objects and arrays in each other; a container's file has 7
+MAX_LEVELS = 50  # of nested objects and arrays; a container's file has 7
 MAX_DIGITS = 19  # as many as 64 bits can need
-LATEST_S = 1e11  # about 3,000 years after 1970; what claims to be a later time is none
+MAX_TIME_S = 1e11  # about 3,000 years after 1970; a later time is invalid
 
-Pairs = Callable[[list[tuple[str, Any]]], dict[str, Any]]  # makes an object of its names and values
+PairsHook = Callable[[list[tuple[str, Any]]], dict[str, Any]]  # as `object_pairs_hook` of json
 
 
-def parse(text: str | bytes, pairs: Pairs | None = None) -> Any:
-    """Return the value in a text.
+def parse(text: str | bytes, pairs: PairsHook | None = None) -> Any:
+    """Return the value in a JSON text.
 
-    Raises ValueError for what is no JSON. It is a JSONDecodeError, or its text is what is in there
-    that no program writes: NaN, a number that is too long, too many levels, half a character.
+    Raises ValueError for invalid JSON. That is either a JSONDecodeError, or its message names what
+    the text contains that no program writes: NaN, a number that is too long, too many levels, or an
+    unpaired surrogate.
     """
     try:
         value = _decode(text, pairs)
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
-    if _brackets_in(text) > MAX_LEVELS and _is_too_deep(value):
+    if _count_brackets(text) > MAX_LEVELS and _is_too_deep(value):
         raise ValueError(_TOO_DEEP)
-    if isinstance(text, str) and _HALF_CHARACTER.search(text):
-        _refuse_half_characters(value)
+    if isinstance(text, str) and _SURROGATE.search(text):
+        _reject_unpaired_surrogates(value)
     return value
 
 
 def time_of(value: Any) -> float:
-    """Return a value as a time or a span in s; raises ValueError or TypeError for what is none."""
+    """Return a time or a duration in seconds; raises ValueError or TypeError if it is invalid."""
     time_s = float(value)
-    if not 0 <= time_s < LATEST_S:  # NaN is none, either
-        raise ValueError(f"{str(value)[:20]} is no time")
+    if not 0 <= time_s < MAX_TIME_S:  # also true for NaN
+        raise ValueError(f"{str(value)[:20]} is not a valid time")
     return time_s
 
 
 def parse_answer(text: str) -> Any:
-    """Return the value in an answer of Consul or an Engine, with null for what is too deep in it.
+    """Return the value in a response of Consul or an Engine, with null for parts nested too deeply.
 
-    Such an answer quotes many: a worker's root can register a service with a proxy's configuration
-    of a thousand levels, and that must not keep the servers from all other services. Raises
-    ValueError for what is no JSON.
+    Such a response embeds data from many sources. Root on a worker can register a service whose
+    proxy configuration has a thousand levels, and that must not keep the servers from reading all
+    other services. Raises ValueError for invalid JSON.
     """
     try:
         return json.loads(text)
@@ -60,18 +61,18 @@ def parse_answer(text: str) -> Any:
 
 
 _TOO_DEEP = f"more than {MAX_LEVELS} levels of objects and arrays"
-_HALF_CHARACTER = re.compile(r"\\u[dD][89a-fA-F]")  # or the first half of a whole one
+_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")  # paired or not
 
 
-_TEXT_OR_BRACKET = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]', re.DOTALL)
+_STRING_OR_BRACKET = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]', re.DOTALL)
 
 
 def _without_deep_parts(text: str) -> str:
-    """Return JSON with null for each object or array below MAX_LEVELS others."""
+    """Return the JSON with null for each object or array that is nested in MAX_LEVELS others."""
     kept = []
     kept_until = 0
     level = 0
-    for match in _TEXT_OR_BRACKET.finditer(text):
+    for match in _STRING_OR_BRACKET.finditer(text):
         if match[0] in ("[", "{"):
             level += 1
             if level == MAX_LEVELS + 1:
@@ -85,67 +86,67 @@ def _without_deep_parts(text: str) -> str:
     return "".join(kept) + text[kept_until:]
 
 
-def _integer(digits: str) -> int:
+def _parse_int(digits: str) -> int:
     if len(digits.lstrip("-")) > MAX_DIGITS:
         raise ValueError(f"a number of {len(digits)} digits")
     return int(digits)
 
 
-def _fraction(digits: str) -> float:
+def _parse_float(digits: str) -> float:
     number = float(digits)
     if not math.isfinite(number):
         raise ValueError("a number that is too large")
     return number
 
 
-def _refuse_constant(name: str) -> Any:
-    """Refuse NaN and Infinity, which Go's decoder does not take either."""
+def _reject_constant(name: str) -> Any:
+    """Reject NaN and Infinity, as Go's decoder does."""
     raise ValueError(f"{name}, which is not JSON")
 
 
 _CHECKS: dict[str, Any] = {
-    "parse_int": _integer,
-    "parse_float": _fraction,
-    "parse_constant": _refuse_constant,
+    "parse_int": _parse_int,
+    "parse_float": _parse_float,
+    "parse_constant": _reject_constant,
 }
-_DECODER = json.JSONDecoder(**_CHECKS)  # making one takes as long as reading a short text
+_DECODER = json.JSONDecoder(**_CHECKS)  # creating one takes as long as parsing a short text
 
 
-def _decode(text: str | bytes, pairs: Pairs | None) -> Any:
-    """Return what `json.loads` does with our checks; only it knows bytes and byte order marks."""
+def _decode(text: str | bytes, pairs: PairsHook | None) -> Any:
+    """Decode with our checks; `json.loads` is needed for bytes, byte order marks and the hook."""
     if isinstance(text, str) and pairs is None and not text.startswith("\ufeff"):
         return _DECODER.decode(text)
     return json.loads(text, object_pairs_hook=pairs, **_CHECKS)
 
 
-def _refuse_half_characters(value: Any) -> None:
-    """Refuse what no file and no output could take: \\ud800 without its other half."""
+def _reject_unpaired_surrogates(value: Any) -> None:
+    """Reject surrogates such as \\ud800 without their other half: they cannot be written out."""
     try:
         json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
         raise ValueError("half a character") from None
 
 
-def _brackets_in(text: str | bytes) -> int:
-    """Return how many objects and arrays it can have at most, which is quick to count."""
+def _count_brackets(text: str | bytes) -> int:
+    """Return an upper bound of the number of objects and arrays, which is quick to compute."""
     if isinstance(text, bytes):
         return text.count(b"{") + text.count(b"[")
     return text.count("{") + text.count("[")
 
 
 def _is_too_deep(value: Any) -> bool:
-    """Whether there are more than MAX_LEVELS objects and arrays in each other."""
+    """Whether objects and arrays are nested more than MAX_LEVELS deep."""
     outer: list[Any] = [[value]]
     for _ in range(MAX_LEVELS + 1):
         inner: list[Any] = []
         for container in outer:
-            inner += _containers_in(container)
+            inner += _nested_containers(container)
         if not inner:
             return False
         outer = inner
     return True
 
 
-def _containers_in(container: Any) -> Iterator[Any]:
+def _nested_containers(container: Any) -> Iterator[Any]:
     values = container.values() if isinstance(container, dict) else container
     return (value for value in values if isinstance(value, (dict, list)))

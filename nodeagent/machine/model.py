@@ -1,11 +1,11 @@
-"""What adapters return and take: machines, Engines, Swarm and Consul as plain data.
+"""The data types that adapters take and return, for machines, Engines, Swarm and Consul.
 
-The protocols in `protocols.py` speak in these records, so steps and tests need no library of
-Docker's or Consul's. Each record has only what the program uses of the real thing, under the real
-thing's own words: a state such as `not-found` or `drain` is what systemd or Docker call it.
+The protocols in `protocols.py` use these types, so steps and tests need no Docker or Consul
+library. Each type has only the fields that the program uses, with the values of the original: a
+state such as `not-found` or `drain` is what systemd or Docker call it.
 
-All are frozen, because steps compare them and the loop remembers them. Values that are secret, or
-may be, are left out of `repr`: records are shown in logs and in the errors of tests.
+All are frozen, because steps compare them and the loop caches them. Values that are or may be
+secret are left out of `repr`, because these objects appear in logs and in test failures.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Any, Literal
 
 from nodeagent.errors import Secret
 
-JsonObject = dict[str, Any]  # as another program answers it, or as a file has it
+JsonObject = dict[str, Any]  # from another program's response, or from a file
 
 
 @dataclass(frozen=True)
 class Word:
-    """One word of a unit's command line, with the file to edit where it is to change."""
+    """One word of a unit's command line, and the file to edit in order to change it."""
 
     text: str
     place: str  # the unit's file, or one of its EnvironmentFiles
@@ -35,14 +35,14 @@ class Unit:
 
     load: str  # LoadState: loaded | not-found | masked | …
     active: str  # ActiveState: active | activating | inactive | failed | …
-    invocation: str = ""  # InvocationID: another one with every start
+    invocation: str = ""  # InvocationID: changes with every start
     enabled: str = ""  # UnitFileState: enabled | disabled | static | masked-runtime | …
     result: str = ""  # how its last run ended: success | exit-code | timeout | …
-    restarts: int = 0  # by systemd itself, after the process had ended
+    restarts: int = 0  # automatic ones, after the process had exited
     began_s: float = 0.0  # when it was last started, by the monotonic clock
-    process_s: float = 0.0  # when its main process was, which is after each ExecStartPre
+    process_s: float = 0.0  # when its main process started, which is after all ExecStartPre
     cpu_s: float = 0.0  # processor time used since then; 0 where systemd does not count it
-    command: tuple[Word, ...] = ()  # ExecStart, with the variables of the environment filled in
+    command: tuple[Word, ...] = ()  # ExecStart, with environment variables expanded
 
     @property
     def exists(self) -> bool:
@@ -62,13 +62,13 @@ class Unit:
 
 @dataclass(frozen=True)
 class Mount:
-    """A place where a disk is mounted or belongs, by its unit in systemd."""
+    """A mount point that is mounted or is configured to be, according to its systemd unit."""
 
     place: Path
     disk: str  # UUID=… where that is known, else as systemd calls it
-    file: str = ""  # that says what belongs there, such as /etc/fstab; "": somebody mounted it
+    file: str = ""  # that configures it, such as /etc/fstab; "" if mounted by hand
     is_mounted: bool = True
-    is_awaited: bool = False  # systemd is at it, or waits for the disk to turn up
+    is_awaited: bool = False  # systemd is mounting it, or waits for the device to appear
     since_s: float = 0.0  # when it was mounted, by the monotonic clock
 
 
@@ -82,10 +82,10 @@ class SwarmInfo:
     state: str = "inactive"  # inactive | pending | active | error | locked
     node_id: str = ""
     is_manager: bool = False
-    cluster_id: str = ""  # the Swarm's id; a worker's Engine has it in its certificate only
+    cluster_id: str = ""  # the Swarm's id; a worker's Engine has it only in its certificate
     labels: Mapping[str, str] = field(default_factory=dict)  # the Swarm's own; managers only
     nodes: int = 0  # in the whole Swarm; managers only
-    error: str = ""  # why it is not in touch with its Swarm, such as a missing leader
+    error: str = ""  # why it has no contact with its Swarm, such as a missing leader
     address: str = ""  # where the other nodes reach it; without a port
     managers: tuple[str, ...] = field(default=(), compare=False)  # ip:port of those that it knows
 
@@ -94,13 +94,13 @@ class SwarmInfo:
 class SwarmNode:
     """One node as the managers of its Swarm list it.
 
-    A node that left stays on the list as down, until it is removed. One that joins again is listed
-    a second time, under the same name and another id.
+    A node that has left stays listed as down until it is removed. If it joins again it is listed a
+    second time, with the same name and a different id.
     """
 
     id: str
     name: str  # its host name, without a domain and in lower case
-    role: str  # manager | worker: the role it is to have, which it may not have taken yet
+    role: str  # manager | worker: the desired role, which it may not have yet
     state: str  # ready | down | unknown | disconnected
     availability: str = "active"  # active | pause | drain
     address: str = ""
@@ -114,9 +114,9 @@ class EngineInfo:
     """A running Engine (`GET /info`)."""
 
     version: str  # such as 20.10.24+dfsg1
-    options: Mapping[str, object]  # those in effect, as far as it shows them: `options_shown`
+    options: Mapping[str, object]  # those in effect that it reports: see `effective_options`
     swarm: SwarmInfo
-    name: str = ""  # what it takes this machine to be called, as `short_name` has it
+    name: str = ""  # this machine's name according to the Engine; see `short_hostname`
 
 
 def short_name(hostname: str) -> str:
@@ -127,8 +127,8 @@ def short_name(hostname: str) -> str:
 def options_shown(info: Mapping[str, Any]) -> JsonObject:
     """Return the options in an Engine's `GET /info`, under their names in daemon.json.
 
-    These prove which options a running Engine has: a file that was written may not be read yet, and
-    a reload that was refused is reported as a success. Most options are not shown at all.
+    They prove which options a running Engine has: it may not have read a new file yet, and it
+    reports a rejected reload as a success. Most options are not reported at all.
     """
     registry = info.get("RegistryConfig") or {}
     firewall = info.get("FirewallBackend") or {}
@@ -153,9 +153,9 @@ def options_shown(info: Mapping[str, Any]) -> JsonObject:
 
 @dataclass(frozen=True)
 class LogSettings:
-    """How a container's log is kept.
+    """A container's log driver and its options.
 
-    The Engine decides that when it creates the container, so new options need a new container.
+    They are fixed when the container is created, so new options need a new container.
     """
 
     driver: str
@@ -165,7 +165,7 @@ class LogSettings:
 
 @dataclass(frozen=True)
 class Container:
-    """A container that the program runs in the System Engine: how it is to be created."""
+    """The definition of a container that the program runs in the System Engine."""
 
     name: str
     image: str
@@ -173,16 +173,16 @@ class Container:
     command: tuple[str, ...]
     binds: tuple[str, ...]  # as `docker run --volume` takes them
     config_sha256: str  # of all that it reads at its start: its files, and its token
-    capabilities: tuple[str, ...] = ()  # of the kernel, capabilities(7); it gets no others
+    capabilities: tuple[str, ...] = ()  # see capabilities(7); it gets no others
     dns: tuple[str, ...] = ()
     token: Secret | None = None  # for Consul, in its environment as CONSUL_HTTP_TOKEN
 
     @property
     def definition(self) -> str:
-        """Return a text that changes whenever the container has to be replaced.
+        """A text that changes whenever the container has to be replaced.
 
-        The Engine keeps it as a label. With another text for the same container, every node would
-        replace its Consul at the next upgrade.
+        It is stored in a label of the container. If a release computed a different text for the
+        same container, every node would replace its Consul at the upgrade.
         """
         parts = (self.image, self.entrypoint, self.command, self.binds, self.config_sha256)
         return repr((*parts, *self.capabilities, *self.dns))
@@ -190,13 +190,13 @@ class Container:
 
 @dataclass(frozen=True)
 class ContainerState:
-    """A container as the Engine has it."""
+    """The state of a container, as the Engine reports it."""
 
-    definition: str  # `Container.definition` of when it was created; "" for one of somebody else
-    # created | running | restarting | exited | dead | …, and `lost`: its process has ended, and the
-    # Engine, which goes on calling it running, was not told
+    definition: str  # `Container.definition` at its creation; "" if it is not one of ours
+    # created | running | restarting | exited | dead | …, and `lost`: its process has exited, but
+    # the Engine missed that and still reports it as running
     status: str
-    restarts: int = 0  # by the Engine, after its process had ended
+    restarts: int = 0  # by the Engine, after its process had exited
     last_lines: tuple[str, ...] = ()  # of its log; only if it does not run or was restarted
 
 
@@ -218,17 +218,17 @@ class Entry:
     session: str = ""  # the session that holds the key as a lock
 
     def held_by(self, node: str) -> str:
-        """Return the session with which this node holds the lock; "" if it does not.
+        """Return the session with which this node holds the lock; "" if it does not hold it.
 
-        The session can be one that the node's agent opened before it was killed. A node writes its
-        name into the locks it takes.
+        The session can be one that the node's agent created before it was killed. A node writes its
+        name into the locks that it acquires.
         """
         return self.session if self.value == node else ""
 
 
-Entries = Mapping[str, Entry]  # of that store, by their keys
+Entries = Mapping[str, Entry]  # entries of the key-value store, by their keys
 
-# Stands for a key that does not exist. Consul takes index 0 in a compare-and-set for "create it".
+# Represents a key that does not exist. In a check-and-set, index 0 means "only create it".
 ABSENT = Entry("", 0)
 
 
@@ -239,8 +239,8 @@ class Member:
     name: str
     address: str
     alive: bool
-    server: bool  # by its configuration; that it has a vote is another matter: see Raft
-    node_id: str = ""  # kept on its disk: a machine that is made anew has another one
+    server: bool  # by its configuration; whether it has a vote is in `Raft`
+    node_id: str = ""  # stored on its disk, so a recreated machine has a different one
     version: str = ""  # of its Consul, such as 1.21.4
 
 
@@ -257,16 +257,16 @@ class ConsulSelf:
 
 @dataclass(frozen=True)
 class RaftPeer:
-    """One server with a vote among Consul's servers."""
+    """One Consul server that has a vote."""
 
     id: str  # its node id
-    name: str  # its address, as long as nobody has named it: see steps/consul/voter_names.py
+    name: str  # its address until its name is known: see steps/consul/voter_names.py
     address: str
 
 
 @dataclass(frozen=True)
 class Raft:
-    """What one server knows by itself of the quorum of Consul's servers.
+    """The Raft state of one Consul server, as that server knows it locally.
 
     Of several logs, the one with the highest term, then the highest index, is the most complete.
     """
@@ -278,22 +278,22 @@ class Raft:
 
 SERVICE_ID_PREFIX = "nodeagent:"  # marks the services that this program registered
 CONTAINER_ID_PREFIX = f"{SERVICE_ID_PREFIX}container:"  # and among them those of containers
-EVERYWHERE_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those that the Swarm passes on
-CONTAINER_DIGEST = "nodeagent-definition"  # the metadata that tells their definitions apart
+EVERYWHERE_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those of the routing mesh
+CONTAINER_DIGEST = "nodeagent-definition"  # the meta key with the digest of a definition
 # The two services that every node has.
 NODE_SERVICE = "nodeagent"  # its meta describes the node
 ENGINE_SERVICE = "docker-engine"
 MANAGER_SERVICE = "swarm-manager"  # this one is for managers, of both kinds of Swarm
-OWN_SERVICES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # nobody else's names
+OWN_SERVICES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # reserved
 
 
 def is_published(service_id: str) -> bool:
-    """Whether a service of this id is a port of the owner's containers, as this program has it."""
+    """Whether this id is of a service that this program registered for a published port."""
     return service_id.startswith((CONTAINER_ID_PREFIX, EVERYWHERE_ID_PREFIX))
 
 
 def is_own_service(service_id: str) -> bool:
-    """Whether a service of this id describes the node itself."""
+    """Whether this id is of a service that describes the node itself."""
     return service_id.startswith(SERVICE_ID_PREFIX) and not is_published(service_id)
 
 
@@ -311,7 +311,7 @@ class Service:
     tags: tuple[str, ...]
     meta: Mapping[str, str]
     tcp: str = ""  # ip:port to which Consul tries to connect
-    ttl_s: int = 0  # how long it stays healthy after this program has vouched for it
+    ttl_s: int = 0  # how long it stays healthy after an update of its TTL check
 
     @property
     def id(self) -> str:
@@ -320,22 +320,22 @@ class Service:
 
 @dataclass(frozen=True)
 class Registered:
-    """A service of one of the owner's containers, as Consul has it."""
+    """A service of one of the owner's containers, as it is registered in Consul."""
 
-    digest: str  # tells one definition from another
-    is_critical: bool  # by one of its checks at least
+    digest: str  # of its definition
+    is_critical: bool  # at least one of its checks is
 
 
 @dataclass(frozen=True)
 class Policy:
-    """A policy of Consul's access control."""
+    """An ACL policy of Consul."""
 
     name: str
     rules: tuple[tuple[str, str, str], ...]  # as ("key_prefix", "nodeagent/demo/", "read")
 
     @property
     def digest(self) -> str:
-        """Return what tells these rules from others: Consul keeps it with the policy."""
+        """A digest of the rules, which is stored with the policy in Consul to detect changes."""
         text = repr(self.rules)
         digest = hashlib.sha256(text.encode())
         return digest.hexdigest()[:16]
@@ -343,12 +343,12 @@ class Policy:
 
 @dataclass(frozen=True)
 class Token:
-    """A token of Consul's access control."""
+    """An ACL token of Consul."""
 
     accessor: str  # names the token and gives no access; a UUID, like the secret
     policies: tuple[str, ...]  # by name
     description: str = ""
-    secret: Secret | None = None  # what a client shows; None for tokens that Consul listed
+    secret: Secret | None = None  # what a client sends; None for tokens that Consul listed
 
 
 @dataclass(frozen=True)
@@ -366,12 +366,12 @@ class Certificate:
     def validity(
         self, now: float, lifetime_s: float = 0.0, authority: Certificate | None = None
     ) -> Literal["not valid yet", "in date", "due for renewal", "expired"]:
-        """Return how the certificate stands at `now`.
+        """Return whether the certificate is valid at `now`, and whether it should be renewed.
 
-        Name `lifetime_s`, for which a new one would be valid, and `authority`, the CA that would
-        sign it, to learn whether a new one is due: when less than half of that time is left, also
-        when none is. A certificate that lasts as long as its CA is never due, because a CA signs
-        nothing beyond its own end.
+        To learn the latter, pass `lifetime_s`, for which a new one would be valid, and `authority`,
+        the CA that would sign it. Renewal is due when less than half of that time is left,
+        including after expiry. A certificate that lasts as long as its CA is never due, because a
+        CA signs nothing beyond its own expiry.
         """
         if now < self.not_before:
             return "not valid yet"
@@ -397,7 +397,7 @@ class Op:
 
 @dataclass(frozen=True)
 class Droplet:
-    """What the provider's metadata service says of this machine."""
+    """What the provider's metadata service reports about this machine."""
 
     region: str  # such as nyc3
     private_address: str  # in its VPC; "" if it is in none
@@ -416,16 +416,16 @@ class Rule:
     """One IPv4 routing rule, as `ip rule` shows it."""
 
     priority: int  # the lowest comes first
-    takes: frozenset[str]  # which packets, as {"dst 10.0.0.1"}; empty: all
+    takes: frozenset[str]  # which packets it matches, such as {"dst 10.0.0.1"}; empty: all
     action: str  # what is done with them: lookup TABLE | prohibit | …
 
 
 @dataclass(frozen=True)
 class Listener:
-    """A socket that takes packets for a UDP port."""
+    """A socket that is bound to a UDP port."""
 
     address: str  # of this machine; 0.0.0.0 or :: for all
-    user: str  # the account to which the socket belongs
+    user: str  # the user who owns the socket
 
 
 # What adapters call while they work (`alive`), or when something has happened (`wake`).

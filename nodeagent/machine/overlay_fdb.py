@@ -1,7 +1,7 @@
-"""An overlay network's tables in the kernel, and what the Swarm knows of the same network.
+"""The kernel's neighbour and FDB tables of an overlay network, and the Swarm's view of it.
 
-For each container on another node the Engine writes a *neighbour* (its address has this MAC
-address) and a *row* of the forwarding table (that MAC address is on this node).
+For each container on another node, the Engine writes a neighbour entry, which maps its IP address
+to a MAC address, and an entry in the forwarding database (FDB), which maps that to its node.
 """
 
 from __future__ import annotations
@@ -27,58 +27,59 @@ class Row(NamedTuple):
 
     device: int
     mac: str
-    node: str  # its address
+    node: str  # the IP address of the node that has this MAC address
 
 
 @dataclass(frozen=True)
 class Tables:
-    """What the kernel has for one overlay network."""
+    """The kernel's tables for one overlay network."""
 
     neighbours: frozenset[Neighbour] = frozenset()
     rows: frozenset[Row] = frozenset()  # the permanent ones
-    learned: frozenset[Row] = frozenset()  # from packets; forgotten after 5 minutes without any
+    learned: frozenset[Row] = frozenset()  # learned from packets; expire after 5 idle minutes
 
 
 @dataclass(frozen=True)
 class Endpoints:
-    """What the Swarm knows of one overlay network, as this node's Engine has heard it."""
+    """The endpoints of one overlay network, as far as this node's Engine knows them."""
 
-    #: The node of each address; "" for this node, and while two have it because a task moves.
-    #: Load balancers, of which each node has one, are not listed, nor tasks that are not healthy.
+    #: The node of each address; "" for this node, and while two nodes have it because a task moves.
+    #: Load balancers, of which each node has one, are not listed, nor are tasks that are not
+    #: healthy.
     nodes: Mapping[str, str]
     peers: frozenset[str] = frozenset()  # the nodes that are in the network
 
 
 class Overlays(Protocol):
-    """This node's overlay networks, each by the name of its namespace. All raise HostError."""
+    """This node's overlay networks, by the names of their namespaces. Methods raise HostError."""
 
     def names(self) -> list[str]: ...
 
     def tables(self, overlay: str, /) -> Tables: ...
 
     def endpoints(self, overlay: str) -> Endpoints:
-        """Ask the Engine, which logs an error for each endpoint that it does not list."""
+        """Query the Engine, which logs an error for each endpoint that it does not list."""
 
-    def write(self, overlay: str, row: Row, /) -> None:
-        """Write a row, in place of any other for its MAC address."""
+    def write(self, overlay: str, entry: Row, /) -> None:
+        """Add an FDB entry, replacing any other for its MAC address."""
 
-    def remove(self, overlay: str, row: Row, /) -> None: ...
+    def remove(self, overlay: str, entry: Row, /) -> None: ...
 
     def wait(self, timeout_s: float, /) -> bool:
-        """Return whether tables may have changed since the last call, as soon as they have."""
+        """Wait until the tables may have changed since the last call; False after the timeout."""
 
 
 def loses_rows(engine_version: str) -> bool:
-    """Whether an Engine writes no row where the kernel has learned one in the meantime.
+    """Whether this Engine fails to write an FDB entry if the kernel has already learned one.
 
-    https://github.com/moby/moby/pull/53663 ends that in 29.9.0. 25.0.13 got the code of 29.0.
+    https://github.com/moby/moby/pull/53663 fixes that in 29.9.0. 25.0.13 got the code of 29.0.
     """
     version = numbers(engine_version)[:3]
     return (29,) <= version < (29, 9) or (25, 0, 13) <= version < (25, 1)
 
 
 def parse_endpoints(network: JsonObject) -> Endpoints:
-    """Read an answer to `GET /networks/ID?verbose=true`."""
+    """Parse the response to `GET /networks/ID?verbose=true`."""
     nodes: dict[str, str] = {}
     for service in (network.get("Services") or {}).values():
         for task in service.get("Tasks") or ():

@@ -1,4 +1,4 @@
-"""The machine's packages, as nodeagent-update.service needs them."""
+"""The protocol of the machine's package manager, which nodeagent-update.service uses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol
 
 @dataclass(frozen=True)
 class Upgrade:
-    """A package of which there is a newer version than the installed one."""
+    """An installed package for which a newer version is available."""
 
     name: str
     old: str
@@ -22,34 +22,34 @@ class Upgrade:
 
 
 class Updater(Protocol):
-    """What changes the programs of this machine. A call can take as long as it needs."""
+    """Upgrades the software on this machine. A call can take as long as it needs."""
 
     def upgrades(self) -> tuple[Upgrade, ...]:
-        """Ask the package sources, and return what could be upgraded; held packages are left out.
+        """Refresh the package lists and return the available upgrades, without held packages.
 
-        Raises HostError where they do not answer.
+        Raises HostError if the package sources do not answer.
         """
 
     def kept_back(self) -> tuple[str, ...]:
-        """Return the names of packages that could be upgraded if their owner or others let them."""
+        """Return the packages whose upgrade is kept back, by a hold or by other packages."""
 
     def newer_versions(self, name: str) -> tuple[str, ...]:
         """Return the versions of a package that are newer than the installed one, newest first."""
 
     def fetch(self, upgrades: Sequence[Upgrade]) -> None:
-        """Download these upgrades, so that they can be made without a network."""
+        """Download these upgrades, so that they can be installed without a network."""
 
     def install(self, upgrades: Sequence[Upgrade]) -> None:
-        """Make these upgrades, after mending what an interrupted one has left.
+        """Install these upgrades, after finishing any that was interrupted.
 
-        Files of configuration that their owner has changed stay as they are.
+        Configuration files that the owner has changed are kept.
         """
 
     def has_new_kernel(self) -> bool:
-        """Whether a kernel was installed since this machine was started."""
+        """Whether a kernel has been installed since this machine booted."""
 
     def was_installed_since(self, names: Sequence[str], since_s: float) -> bool:
         """Whether one of these packages was installed since this time of the monotonic clock."""
 
     def install_nodeagent(self, file: Path) -> None:
-        """Install a release of nodeagent, whose file this is."""
+        """Install the release of nodeagent in this file."""

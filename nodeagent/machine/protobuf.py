@@ -1,7 +1,7 @@
-"""Protocol Buffers as they are on the wire (https://protobuf.dev/programming-guides/encoding/).
+"""Reads and writes the Protocol Buffers wire format without a schema.
 
-Without a schema: a field is known by its number, and what is not asked for stays the bytes it was.
-So nothing is lost of what a newer Engine has added.
+A field is identified by its number, and fields that are not read stay as bytes. So nothing is lost
+of what a newer Engine has added. See https://protobuf.dev/programming-guides/encoding/.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Value = int | bytes
 
 
 def fields(message: bytes) -> Iterator[tuple[int, Value]]:
-    """Yield each field's number and value; raises ValueError where the bytes are no message."""
+    """Yield each field's number and value; raises ValueError if the message is malformed."""
     position = 0
     while position < len(message):
         tag, position = _read_varint(message, position)
@@ -38,7 +38,7 @@ def fields(message: bytes) -> Iterator[tuple[int, Value]]:
 
 
 def part(message: bytes, *path: int) -> bytes:
-    """Return the text or message at a path of field numbers; empty where there is none."""
+    """Return the string or nested message at a path of field numbers; empty if there is none."""
     for field in path:
         value = dict(fields(message)).get(field, b"")
         if not isinstance(value, bytes):
@@ -48,7 +48,7 @@ def part(message: bytes, *path: int) -> bytes:
 
 
 def number(message: bytes, *path: int) -> int:
-    """Return the number at a path of field numbers; 0 where there is none."""
+    """Return the integer at a path of field numbers; 0 if there is none."""
     value = dict(fields(part(message, *path[:-1]))).get(path[-1], 0)
     if not isinstance(value, int):
         raise ValueError(f"no number in field {path[-1]}")
@@ -56,18 +56,18 @@ def number(message: bytes, *path: int) -> int:
 
 
 def message(*numbered_values: tuple[int, Value]) -> bytes:
-    """Return the message with these fields, in this order."""
+    """Encode a message from pairs of field number and value, in this order."""
     pieces = []
     for field, value in numbered_values:
         if isinstance(value, int):
-            pieces += [_varint(field << 3 | _VARINT), _varint(value)]
+            pieces += [_encode_varint(field << 3 | _VARINT), _encode_varint(value)]
         else:
-            pieces += [_varint(field << 3 | _BYTES), _varint(len(value)), value]
+            pieces += [_encode_varint(field << 3 | _BYTES), _encode_varint(len(value)), value]
     return b"".join(pieces)
 
 
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:
-    """Return the number that begins at a position, and the position behind it."""
+    """Return the varint that begins at a position, and the position after it."""
     value = 0
     for count, byte in enumerate(data[position : position + _MAX_VARINT_BYTES]):
         value |= (byte & 0x7F) << (7 * count)
@@ -76,7 +76,7 @@ def _read_varint(data: bytes, position: int) -> tuple[int, int]:
     raise ValueError("a number that is cut off")
 
 
-def _varint(value: int) -> bytes:
+def _encode_varint(value: int) -> bytes:
     encoded = bytearray()
     while value >= 0x80:
         encoded.append(value & 0x7F | 0x80)

@@ -1,25 +1,26 @@
-"""The border between the program and all that is outside: a protocol for each outside system.
+"""Defines `Host`, and a protocol for each system outside the program.
 
-Steps, operations and changes get a `Host` and reach the machine, the cluster and the network
-through nothing else. The adapters in `adapters/` fulfil the protocols, `adapters/local_host.py` puts them
-together, and `tests/unit/fakes.py` has a cluster in memory behind the same protocols, held to the
-real thing by `tests/contract`. What the methods return is plain data, defined in `model.py`.
+Steps, operations and changes get a `Host`, and reach the machine, the cluster and the network only
+through it. The adapters in `adapters/` implement the protocols, and `adapters/local_host.py` puts
+them together. `tests/unit/fakes.py` simulates a cluster in memory behind the same protocols, and
+`tests/contract` checks that against the real systems. The methods return plain data, which is
+defined in `model.py`.
 
-These rules hold for every method, and an adapter has to keep them:
+These rules apply to every method, and an adapter has to keep them:
 
-- **Errors.** When the outside fails, the method raises HostError, `from` the library's own error.
-  The loop reports it and tries again in its next round.
-- **Absence is no error.** What is not there is None, "" or empty. To remove, stop or delete what is
-  gone already succeeds, as a change can come a second time after a kill.
+- **Errors.** When an outside system fails, the method raises HostError, `from` the library's own
+  error. The loop reports it and tries again in its next round.
+- **Absence is not an error.** What does not exist is None, "" or empty. Removing, stopping or
+  deleting what is already gone succeeds, because a change can be applied again after a kill.
 - **Time.** Every call ends by itself. The loop has to feed systemd's watchdog within 60 s
-  (`WatchdogSec` of nodeagent.service), so the calls of a step or a change take less than that; one
-  that can take longer calls `alive` while it gets on.
-- **Questions change nothing.** A method that returns something about the outside can be called at
-  any time, in any order, and by `plan` on a machine that is to stay as it is.
-- **Watches.** A method called `watch…` blocks until `stop` is set and runs in a thread of its own,
-  beside the loop. It gets over errors by itself and goes on watching.
+  (`WatchdogSec` of nodeagent.service), so the calls of a step or a change take less than that. A
+  call that can take longer calls `alive` while it makes progress.
+- **Queries change nothing.** A method that returns information can be called at any time, in any
+  order, and by `plan` on a machine that must stay as it is.
+- **Watches.** A method called `watch…` blocks until `stop` is set, and runs in a background thread.
+  It recovers from errors by itself and keeps watching.
 
-Consul's protocol is in `consul_agent.py`, and those of Docker are in `engines.py` and
+Consul's protocol is in `consul_protocol.py`, and those of Docker are in `docker_protocols.py` and
 `engine_images.py`.
 """
 
@@ -54,27 +55,27 @@ from nodeagent.machine.model import (
 
 
 class Files(Protocol):
-    """Local files and directories. What is written gets the directories above it that are missing.
+    """Local files and directories. Writing creates missing parent directories.
 
-    Texts are UTF-8. A file's line ends, and bytes that are no UTF-8, come back as they were when
-    the text is written again: originals of the machine's owner are kept this way.
+    Texts are UTF-8. Line endings and invalid bytes survive reading and writing a file, so that the
+    owner's original files can be saved exactly.
     """
 
     def read(self, path: Path) -> str | None:
         """Return a file's text; None when there is no such file."""
 
     def write(self, path: Path, text: str, mode: int | None) -> None:
-        """Write atomically and durably: whatever happens, the file is the old or the new one.
+        """Write atomically and durably: whatever happens, the file has the old or the new text.
 
-        `mode` has the permission bits. With None the file keeps its owner and mode, and a new one
-        is root's with 0o644.
+        `mode` has the permission bits. With None, an existing file keeps its owner and mode, and a
+        new one belongs to root and has 0o644.
         """
 
     def remove(self, path: Path) -> None:
         """Remove a file or a symbolic link."""
 
     def exists(self, path: Path) -> bool:
-        """Whether a file or directory is there, links followed."""
+        """Whether a file or directory exists; symbolic links are followed."""
 
     def is_private(self, path: Path) -> bool:
         """Whether it is a file that nobody but root or this process's user can read or write.
@@ -83,98 +84,98 @@ class Files(Protocol):
         """
 
     def make_private_directory(self, path: Path) -> None:
-        """Make a directory for root alone; one that is there stays as it is."""
+        """Create a directory that only root can use; an existing one stays as it is."""
 
     def link(self, path: Path, target: Path) -> None:
         """Make `path` a symbolic link to `target`, in place of any file or other link."""
 
     def copy_tree(self, source: Path, target: Path, *, for_all: bool = False) -> None:
-        """Copy a directory, so that `target` is there whole or not at all.
+        """Copy a directory atomically: `target` is complete or does not exist.
 
-        Raises HostError when something is at `target`. With `for_all` everybody can read the copy.
+        Raises HostError if `target` exists. With `for_all` the copy is world-readable.
         """
 
     def move(self, path: Path, target: Path) -> None:
-        """Rename a file or directory within one file system; nothing happens if it is not there.
+        """Rename a file or directory within one file system; does nothing if it does not exist.
 
-        Raises HostError when something is at `target`.
+        Raises HostError if `target` exists.
         """
 
     def remove_tree(self, path: Path) -> None:
         """Remove a file, or a directory with all that is in it.
 
-        Of a place where something is mounted, the empty directory stays.
+        A mount point is emptied, and the directory itself stays.
         """
 
     def names(self, directory: Path) -> tuple[str, ...]:
-        """List what is in a directory, sorted; a directory that is not there has nothing."""
+        """Return the sorted names in a directory; none if the directory does not exist."""
 
     def free_bytes(self, path: Path) -> int:
-        """Return how much root can still write where `path` is or will be."""
+        """Return the disk space available to root on the file system where `path` is or will be."""
 
     def compile(self, directory: Path) -> None:
-        """Write Python's compiled form beside each module below, where that is missing.
+        """Write the missing bytecode files for the Python modules below a directory.
 
-        Without it, a program in a read-only place is compiled anew at each start. What cannot be
-        compiled or written is left out.
+        Without them, a program in a read-only directory is compiled again at each start. Modules
+        that cannot be compiled or written are skipped.
         """
 
     def try_lock(self, path: Path) -> AbstractContextManager[bool]:
-        """Hold `path` as this process's lock; yields False when another process has it.
+        """Hold the lock on a file for a `with` block; yields False if another process has it.
 
         The kernel releases it when the process ends, however that happens.
         """
 
     def is_held(self, path: Path) -> bool:
-        """Whether a living process has `path` as its lock."""
+        """Whether a running process holds the lock on a file."""
 
     def watch_lock(self, path: Path, wake: Callable[[], None]) -> None:
-        """Call `wake` once another process has let go of this lock; never without such a file."""
+        """Call `wake` once another process has released this lock; never if the file is missing."""
 
     def enter(self, root: Path) -> None:
         """Make `root` this process's root directory for the rest of its life.
 
-        For looking at an image of another machine. No program of the image is run and no Python
-        module is loaded from it, so all that is needed must be imported before.
+        This is for inspecting a machine image. No program of the image is run and no Python module
+        is loaded from it, so everything that is needed must be imported beforehand.
         """
 
     def unpack_program(self, archive: Path, path: Path) -> None:
-        """Put a program at `path`, with mode 755.
+        """Install an executable at `path`, with mode 755.
 
-        `archive` is the program itself, or a .zip file with a member of the same name as `path`.
+        `archive` is the executable itself, or a .zip file with a member of the same name as `path`.
         """
 
 
 class Web(Protocol):
-    """Files from elsewhere. A location is an http(s) URL or an absolute path."""
+    """Downloads files. A location is an http(s) URL or an absolute path."""
 
     def fetch(self, location: str, path: Path, sha256: str, alive: Callback) -> None:
-        """Fetch a file to `path`; raises HostError, and leaves nothing there, on another digest.
+        """Download a file to `path`; raises HostError, and keeps nothing, if its SHA-256 differs.
 
-        Calls `alive` with every piece that arrives.
+        Calls `alive` for every chunk that arrives.
         """
 
     def digest(self, location: str) -> str:
-        """Return the SHA-256 of a file, in lower-case hexadecimal digits; nothing is kept of it."""
+        """Return the SHA-256 of a file in lower-case hexadecimal, without keeping the file."""
 
 
 class Images(Protocol):
-    """Images as files, where no Engine is there to take them."""
+    """Handles container images as archive files, without an Engine."""
 
     def id(self, image: str) -> str:
         """Return the id of the image that the registry has under this name now."""
 
     def pull(self, image: str, archive: Path, alive: Callback) -> None:
-        """Write an image of a registry to a file as `docker save` does.
+        """Pull an image from its registry into a file in the format of `docker save`.
 
-        Calls `alive` with every piece that arrives.
+        Calls `alive` for every chunk that arrives.
         """
 
     def unpack_program(self, archive: Path, image: str, path: Path) -> str:
-        """Put the program of this name in such a file at `path`, mode 755; return the image's id.
+        """Extract the executable named like `path` to `path`, mode 755; return the image's id.
 
-        Raises HostError where the file has another image, or that has no such program in a
-        directory for programs.
+        Raises HostError if the archive holds a different image, or if the image has no such
+        executable in a directory of the search path.
         """
 
 
@@ -185,7 +186,7 @@ class Systemd(Protocol):
     """
 
     def is_running(self) -> bool:
-        """False in a chroot or an image build, where units can only be enabled."""
+        """Whether systemd runs; in a chroot or an image build, units can only be enabled."""
 
     def unit(self, name: str) -> Unit:
         """Describe a unit; one that does not exist has `load` not-found."""
@@ -194,19 +195,20 @@ class Systemd(Protocol):
         """Describe several units with one call of systemctl."""
 
     def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
-        """Describe what is mounted at or above each path, and what belongs there and is not.
+        """Describe the mounts at or above each path, including configured ones that are missing.
 
-        Outermost first, and without the root. systemd makes a unit of each line of fstab(5), too.
+        The outermost comes first, and the root is left out. Lines of fstab(5) are included, because
+        systemd generates a unit for each.
         """
 
     def start(self, name: str) -> None: ...
     def begin(self, name: str) -> None:
-        """Ask for a start and return at once; a unit that is at work goes on with it."""
+        """Request a start and return at once; a unit that is already running continues."""
 
     def start_soon(self, name: str) -> None:
-        """Ask for a start, or a restart if the unit runs, and return at once.
+        """Request a start, or a restart if the unit is running, and return at once.
 
-        For a unit whose start waits until the caller has ended.
+        This is for a unit whose start waits until the calling process has exited.
         """
 
     def stop(self, name: str) -> None:
@@ -222,25 +224,25 @@ class Systemd(Protocol):
         """Start a unit at every boot from the next one on."""
 
     def disable(self, name: str) -> None:
-        """Stop a unit, and start it no more at boot."""
+        """Stop a unit, and no longer start it at boot."""
 
     def forget_at_boot(self, name: str) -> None:
-        """Start a unit no more at boot, and leave it as it is until then."""
+        """No longer start a unit at boot, but leave it running if it is."""
 
     def reload(self) -> None:
         """Have systemd read its unit files again."""
 
     def reboot(self) -> None:
-        """Ask for a reboot and return at once."""
+        """Request a reboot and return at once."""
 
     def last_lines(self, name: str, count: int) -> tuple[str, ...]:
         """Return the last lines that a unit's processes wrote in this boot, the newest last."""
 
     def execute(self, *command: str) -> None:
-        """Run a program to its end; raises HostError, with what it printed, if it fails."""
+        """Run a program until it exits; raises HostError, with what it printed, if it fails."""
 
     def watch(self, name: str, wake: Callback, stop: Event) -> None:
-        """Block until `stop`, and call `wake` when the unit's process has started or ended."""
+        """Block until `stop`, and call `wake` when the unit's process has started or exited."""
 
     def notify(self, **values: str) -> None:
         """Send sd_notify(3) messages such as READY=1, STATUS=… and WATCHDOG=1.
@@ -250,23 +252,23 @@ class Systemd(Protocol):
 
 
 class Resolver(Protocol):
-    """DNS."""
+    """DNS lookups."""
 
     def consul_servers(self, domain: str) -> tuple[str, ...]:
-        """Return the servers that the local Consul has SRV records for, by their names.
+        """Return the names of the servers for which the local Consul has SRV records.
 
-        `domain` is Consul's own. Consul goes on answering after it has lost its leader, so this
-        proves no quorum.
+        `domain` is Consul's domain. Consul keeps answering after it has lost its leader, so this
+        does not prove a quorum.
         """
 
     def addresses(self, name: str) -> tuple[str, ...]:
-        """Return the IPv4 addresses of a name, by this machine's resolver.
+        """Return the IPv4 addresses of a name, using this machine's resolver.
 
-        They are those of the targets of its SRV records if it has any, else its own A records.
+        They are the addresses of the targets of its SRV records if it has any, else its A records.
         """
 
     def routed(self, interface: str) -> tuple[str, ...]:
-        """Return the domains that systemd-resolved sends to Consul by way of this interface.
+        """Return the domains that systemd-resolved routes to Consul through this interface.
 
         Needs a running systemd-resolved.
         """
@@ -285,46 +287,46 @@ class Network(Protocol):
         """List the IPv4 routing rules."""
 
     def listeners(self, port: int) -> tuple[Listener, ...]:
-        """List who takes packets for this UDP port."""
+        """List the sockets that are bound to this UDP port."""
 
-    def reaches(self, place: str) -> bool:
-        """Whether a TCP connection to `place` (`ip:port`) can be made now."""
+    def reaches(self, endpoint: str) -> bool:
+        """Whether a TCP connection to `endpoint` (`ip:port`) can be made now."""
 
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
-        """Send each address a port knock with each key. It raises nothing; any thread may call."""
+        """Send each address a port knock with each key. It never raises, and is thread-safe."""
 
     def cut(self, address: str, port: int) -> None:
-        """Break the TCP connections that `address` has to this machine's `port`."""
+        """Close the TCP connections from `address` to this machine's `port`."""
 
     def uplinks(self) -> tuple[str, ...]:
         """Return the names of the interfaces that have a default route."""
 
     def watch_rules(self, wake: Callback, stop: Event) -> None:
-        """Block until `stop`, and call `wake` at first and whenever a routing rule has gone."""
+        """Block until `stop`; call `wake` at the start and whenever a routing rule is deleted."""
 
 
 class Metadata(Protocol):
     """The provider's metadata service."""
 
     def ask(self) -> Droplet:
-        """Return what the service says of this machine; raises HostError where there is none."""
+        """Return this machine's metadata; raises HostError if there is no metadata service."""
 
 
 class Pki(Protocol):
-    """Keys and certificates, all texts in PEM.
+    """Keys and certificates, all as PEM texts.
 
-    A *seed* is 32 random bytes in base64. The key of a CA derives from its seed, so that whoever
-    has the seed can make the same CA again. Times are in seconds since 1970.
+    A *seed* is 32 random bytes in base64. The key of a CA is derived from its seed, so anyone with
+    the seed can recreate the same CA. Times are in seconds since 1970.
 
-    `certificates`, `is_pair`, `is_request` and `unseal` take any text. The other methods need
-    certificates and requests that these have found to be right.
+    `certificates`, `is_pair`, `is_request` and `unseal` accept any text. The other methods need
+    certificates and signing requests that one of these has validated.
     """
 
     def seed(self) -> Secret:
         """Return a new seed."""
 
     def derive(self, seed: Secret, purpose: str, size_bytes: int = 32) -> bytes:
-        """Derive a key by HKDF-SHA256; keys for different purposes tell nothing of each other."""
+        """Derive a key with HKDF-SHA256; keys for different purposes are independent."""
 
     def authority(self, seed: Secret, now: float, name: str = ...) -> str:
         """Return the certificate of the seed's CA, valid for 20 years from `now`.
@@ -341,18 +343,18 @@ class Pki(Protocol):
         now: float,
         addresses: tuple[str, ...] = (),
     ) -> Secret:
-        """Return a new certificate by this CA, followed by its new private key.
+        """Return a new certificate signed by this CA, followed by its new private key.
 
-        It is for DNS `names` and IP `addresses`. Every one can be used by TLS clients. One that has
-        addresses, or whose first name begins with `server.`, can be used by TLS servers, too.
-        Raises HostError when the CA's own certificate has expired.
+        It is for DNS `names` and IP `addresses`, and is always valid for TLS clients. If it has
+        addresses, or its first name begins with `server.`, it is also valid for TLS servers. Raises
+        HostError when the CA's own certificate has expired.
         """
 
     def request(self, name: str) -> Secret:
-        """Return a new private key, followed by the request that a CA sign it."""
+        """Return a new private key, followed by a certificate signing request for it."""
 
     def is_request(self, text: str) -> bool:
-        """Whether it is a request as `request` makes it, signed with the key that it names."""
+        """Whether a text is a signing request as `request` creates it, with a valid signature."""
 
     def sign(
         self,
@@ -364,51 +366,51 @@ class Pki(Protocol):
         lifetime_s: float,
         now: float,
     ) -> str:
-        """Return a certificate by this CA for the key in a request, for TLS servers alone.
+        """Return a certificate by this CA for the key in a signing request, for TLS servers only.
 
-        Nothing but the key is taken from the request: the caller decides on names and addresses.
-        Raises HostError when the CA's own certificate has expired.
+        Only the key is taken from the request: the caller decides on names and addresses. Raises
+        HostError when the CA's own certificate has expired.
         """
 
     def is_pair(self, pem: str) -> bool:
-        """Whether it holds a certificate's private key, and that certificate before all others."""
+        """Whether a text has a private key, and its first certificate is for that key."""
 
     def certificates(self, pem: str) -> tuple[Certificate, ...]:
         """Describe each certificate in a text; raises HostError if there is none, or a bad one."""
 
     def matches(self, seed: Secret, authority: str) -> bool:
-        """Whether this is a certificate of the seed's CA."""
+        """Whether `authority` is a certificate of the CA that is derived from this seed."""
 
     def is_signed(self, certificate: str, authority: str) -> bool:
         """Whether this CA has signed the certificate."""
 
     def seal(self, authority: str, text: Secret) -> str:
-        """Encrypt a text so that only who has the CA's seed can read it."""
+        """Encrypt a text so that it can only be decrypted with the CA's seed."""
 
     def unseal(self, seed: Secret, sealed: str) -> Secret | None:
-        """Return the text that was sealed for the seed's CA; None if it was not."""
+        """Decrypt a text that `seal` encrypted for the seed's CA; None for any other text."""
 
 
 class Shell(Protocol):
-    """Other machines, each given as ADDRESS or USER@ADDRESS."""
+    """Runs commands on other machines, each given as ADDRESS or USER@ADDRESS."""
 
     def run(
         self, machine: str, script: str, *arguments: str, stdin: bytes = ..., timeout_s: float
     ) -> str:
         """Run a shell script as root and return what it printed; `stdin` is its standard input.
 
-        `$1`, `$2` and so on are the arguments, whatever characters they have. Raises NotReached
-        when no session comes about, and HostError when the script fails, or when the machine has
-        another key than the one it is known by.
+        `$1`, `$2` and so on are the arguments, whatever characters they contain. Raises LoginError
+        when no session can be opened, and HostError when the script fails or the machine's host key
+        differs from the known one.
         """
 
     def known_key(self, machine: str) -> str:
-        """Return the key by which the machine is known, as `ED25519 SHA256:…`; "" for none."""
+        """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
 
     def is_open(self, machine: str, port: int) -> bool:
-        """Whether packets to this TCP port get through, past any firewall on the way.
+        """Whether packets to this TCP port get through all firewalls on the way.
 
-        The machine's refusal proves it as well as a connection does.
+        A refused connection proves that as well as an accepted one.
         """
 
 
@@ -422,21 +424,21 @@ class Clock(Protocol):
         """Return the time since some moment of this boot; it never jumps. For measuring."""
 
     def uptime(self) -> float:
-        """Return the time since this machine's start, sleep included.
+        """Return the time since this machine booted, including suspension.
 
-        A container's start is that of its first process.
+        In a container it is the time since its first process started.
         """
 
     def wait(self, timeout_s: float) -> bool:
         """Return False after `timeout_s`, or True as soon as `wake` has been called."""
 
     def wake(self) -> None:
-        """End the present `wait`, or the next one; any thread can call it."""
+        """End the current `wait`, or else the next one; any thread can call it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Host:
-    """Everything outside the program, one protocol each."""
+    """Everything outside the program, with one protocol for each system."""
 
     files: Files
     web: Web

@@ -1,8 +1,8 @@
-"""The running containers that publish ports, by the files that the Engine keeps of them.
+"""Finds the running containers that publish ports, from the Engine's files about them.
 
-dockerd writes a container's file anew whenever its state has changed (moby container/container.go,
-`toDisk`). To read these files costs it nothing, and works while it is down. An open stream of its
-events would hold up its restart by five seconds.
+dockerd rewrites a container's file whenever its state changes (moby container/container.go,
+`toDisk`). Reading these files puts no load on it, and works while it is down. An open event stream
+would delay its restart by five seconds.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from nodeagent.machine import json_text
 from nodeagent.machine.consul_api import section
 from nodeagent.machine.model import JsonObject
 
-FILE = "config.v2.json"  # in a directory for each container, below `containers` in the data-root
-EVERYWHERE = ("", "0.0.0.0")  # how the Engine writes all addresses of this machine
-SETTING = "SERVICE_"  # what the names of settings begin with; the other variables may be secrets
-_SWARM = "com.docker.swarm."  # what the Swarm's labels begin with
+FILE = "config.v2.json"  # in <data-root>/containers/<id>/
+_WILDCARD_ADDRESSES = ("", "0.0.0.0")  # how the Engine writes "all addresses of this machine"
+SETTING = "SERVICE_"  # of the names of settings; other variables may be secrets
+_SWARM_PREFIX = "com.docker.swarm."  # of the labels that the Swarm sets
 
 
 @dataclass(frozen=True)
 class Published:
-    """A port of a container, and where this machine passes it on."""
+    """A port of a container, and the address and port of this machine that it is published on."""
 
     inside: int
     protocol: str  # tcp | udp | sctp
@@ -34,19 +34,19 @@ class Published:
 
 @dataclass(frozen=True, kw_only=True)
 class RunningContainer:
-    """What others have to know of a container in order to use it."""
+    """What is needed to register a container, or a Swarm service, in Consul."""
 
     id: str
     name: str
-    image: str  # as it was asked for, such as `nginx:1.27`
+    image: str  # as it was specified, such as `nginx:1.27`
     pid: int
     ports: tuple[Published, ...]
-    variables: tuple[tuple[str, str], ...] = ()  # those that may be settings, by their names
-    labels: tuple[tuple[str, str], ...] = ()  # those among them, too
+    variables: tuple[tuple[str, str], ...] = ()  # the environment variables that may be settings
+    labels: tuple[tuple[str, str], ...] = ()  # the labels that may be settings
     health: str = ""  # starting | healthy | unhealthy; "" without a HEALTHCHECK
-    service: str = ""  # the Swarm's, whose task it is
-    slot: str = ""  # its number among the service's tasks, or the node's id of a global one
-    is_everywhere: bool = False  # no container, but a service whose ports the Swarm passes on
+    service: str = ""  # the Swarm service of which it is a task
+    slot: str = ""  # its task's slot, or the node's id if the service is global
+    is_everywhere: bool = False  # not a container, but a service with ports on the routing mesh
 
 
 Tell = Callable[[tuple[RunningContainer, ...]], object]
@@ -55,20 +55,20 @@ Tell = Callable[[tuple[RunningContainer, ...]], object]
 class Containers(Protocol):
     """The running containers of the user's Engine that publish ports."""
 
-    def watch(self, tell: Tell, stop: Event) -> None:
-        """Tell of all of them now, and again whenever one of them has started, changed or ended."""
+    def watch(self, on_change: Tell, stop: Event) -> None:
+        """Pass all of them to `on_change` now, and again whenever one starts, changes or stops."""
 
     def watch_swarm(self, wake: Callable[[], None], stop: Event) -> None:
-        """Call `wake` whenever the Swarm's managers have noted something, if this is one of them.
+        """On a manager, call `wake` whenever the Swarm's state has changed.
 
-        It is called now and then without a cause, too.
+        It may also be called when nothing has changed.
         """
 
 
 def read(text: str) -> RunningContainer | None:
-    """Read a container's file; None if it does not run, is being stopped, or publishes nothing.
+    """Parse a container's file; None if it is not running, is stopping, or publishes no port.
 
-    Raises ValueError, KeyError, TypeError or AttributeError for what is no such file.
+    Raises ValueError, KeyError, TypeError or AttributeError if the text is not such a file.
     """
     file: JsonObject = json_text.parse(text)
     state = file["State"]
@@ -76,12 +76,12 @@ def read(text: str) -> RunningContainer | None:
     labels = config.get("Labels") or {}
     if not state["Running"] or state.get("Paused") or state.get("Restarting"):
         return None
-    # The Engine notes that before it sends the signal, but also for a mere SIGHUP of somebody's.
-    # That is a way to have a program reload, and nobody sends it to a task of the Swarm.
-    is_task = f"{_SWARM}task.id" in labels
+    # The Engine sets this flag before it sends the stop signal, but also for a mere SIGHUP. That is
+    # a way to make a program reload, but nobody sends it to a Swarm task.
+    is_task = f"{_SWARM_PREFIX}task.id" in labels
     if is_task and file.get("HasBeenManuallyStopped"):
         return None
-    ports = tuple(_published(file))
+    ports = tuple(_published_ports(file))
     if not ports:
         return None
     health = section(state, "Health").get("Status", "")
@@ -91,40 +91,40 @@ def read(text: str) -> RunningContainer | None:
         image=config["Image"],
         pid=state["Pid"],
         ports=ports,
-        variables=_variables(config),
-        labels=_settings(labels),
+        variables=_settings_in_environment(config),
+        labels=_filter_settings(labels),
         health="" if health == "none" else health,
-        service=labels.get(f"{_SWARM}service.name", ""),
-        slot=_slot(labels),
+        service=labels.get(f"{_SWARM_PREFIX}service.name", ""),
+        slot=_task_slot(labels),
     )
 
 
-def _published(file: JsonObject) -> Iterator[Published]:
-    """Yield a container's ports, each with the first address by which others reach it.
+def _published_ports(file: JsonObject) -> Iterator[Published]:
+    """Yield a container's ports, each with the first address at which other machines reach it.
 
-    On the machine's own network nothing is passed on. There a container has the ports that its
-    image or `-p` names.
+    A container on the host network has no port mappings. Its ports are those that its image or `-p`
+    exposes.
     """
     network = section(file, "NetworkSettings")
     if "host" in (network.get("Networks") or {}):
         for name in sorted(file["Config"].get("ExposedPorts") or {}):
-            inside, _, protocol = name.partition("/")
-            yield Published(int(inside), protocol, "", int(inside))
+            container_port, _, protocol = name.partition("/")
+            yield Published(int(container_port), protocol, "", int(container_port))
     for name, bindings in sorted((network.get("Ports") or {}).items()):
-        inside, _, protocol = name.partition("/")
+        container_port, _, protocol = name.partition("/")
         for binding in bindings or ():
             address = binding.get("HostIp", "")
             if address.startswith("127.") or ":" in address:
-                continue  # for this machine alone, or of IPv6, which has a binding of its own
-            outside_address = "" if address in EVERYWHERE else address
-            yield Published(int(inside), protocol, outside_address, int(binding["HostPort"]))
+                continue  # loopback, or IPv6, which has a binding of its own
+            host_address = "" if address in _WILDCARD_ADDRESSES else address
+            yield Published(int(container_port), protocol, host_address, int(binding["HostPort"]))
             break
 
 
 def read_service(entry: JsonObject) -> RunningContainer | None:
-    """Read an entry of `GET /services`; None if the Swarm passes on none of its ports.
+    """Parse an entry of `GET /services`; None if it publishes no port on the routing mesh.
 
-    A port of its tasks' own nodes (`mode=host`) is among the files of these nodes.
+    Ports in host mode (`mode=host`) are found in the container files of the tasks' nodes.
     """
     spec = entry["Spec"]
     container = section(spec, "TaskTemplate", "ContainerSpec")
@@ -142,25 +142,26 @@ def read_service(entry: JsonObject) -> RunningContainer | None:
         image=container.get("Image", ""),
         pid=0,
         ports=tuple(sorted(ports, key=lambda port: (port.inside, port.protocol))),
-        variables=_variables(container),
-        labels=_settings(labels),
+        variables=_settings_in_environment(container),
+        labels=_filter_settings(labels),
         service=spec["Name"],
         is_everywhere=True,
     )
 
 
-def _variables(config: JsonObject) -> tuple[tuple[str, str], ...]:
+def _settings_in_environment(config: JsonObject) -> tuple[tuple[str, str], ...]:
     pairs = [variable.partition("=") for variable in config.get("Env") or ()]
-    return _settings({name: value for name, _, value in pairs})
+    return _filter_settings({name: value for name, _, value in pairs})
 
 
-def _settings(values: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+def _filter_settings(values: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return the sorted pairs of name and value whose names have the prefix of settings."""
     return tuple(sorted(pair for pair in values.items() if pair[0].startswith(SETTING)))
 
 
-def _slot(labels: Mapping[str, str]) -> str:
-    """Return 2 for the task `web.2.x4k1…`."""
-    task = labels.get(f"{_SWARM}task.name", "")
-    service = labels.get(f"{_SWARM}service.name", "")
+def _task_slot(labels: Mapping[str, str]) -> str:
+    """Return a task's slot: 2 for the task `web.2.x4k1…`."""
+    task = labels.get(f"{_SWARM_PREFIX}task.name", "")
+    service = labels.get(f"{_SWARM_PREFIX}service.name", "")
     slot, _, _ = task.removeprefix(f"{service}.").partition(".")
     return slot

@@ -1,8 +1,8 @@
-"""Nothing that looks like a secret leaves a node by `diagnose`, wherever it was read.
+"""Removes anything that looks like a secret from the output of `diagnose`.
 
-Sources read logs, configuration and command lines of other programs, so a secret may stand in any
-text. A text is therefore searched for what secrets look like, whatever its source. Digests in hex
-and ids stay: they are what is compared.
+Fact sources read the logs, configuration and command lines of other programs, so any text may
+contain a secret. Every text is therefore searched for the patterns of secrets, whatever its source.
+Hexadecimal digests and ids are kept, because they are needed for comparisons.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
-# By the name of the rule, which a bundle counts: Swarm's join tokens and unlock keys; private keys
-# in PEM, also without their end; credentials in URLs; values behind a word such as `password`; 32
-# bytes in base64, as gossip keys are; and a UUID behind the word `token`, as Consul's tokens are.
+# Each pattern has the name under which a bundle counts its matches. They find: Swarm's join tokens
+# and unlock keys; private keys in PEM, even if truncated; credentials in URLs; values after a word
+# such as `password`; 32 bytes in base64, as gossip keys are; and a UUID after the word `token`, as
+# Consul's tokens are.
 PATTERNS = (
     ("swarm-token", re.compile(r"SWM(?:TKN|KEY)-1-[0-9a-zA-Z-]+")),
     (
@@ -42,21 +43,21 @@ PATTERNS = (
 
 
 class Redactor:
-    """Takes secrets out of texts, and counts what it took by the rule that found it."""
+    """Removes secrets from texts, and counts them by the name of the pattern that found them."""
 
     def __init__(self) -> None:
         self.taken: dict[str, int] = {}
 
-    def text(self, words: str) -> str:
+    def text(self, content: str) -> str:
         """Return a text with `[redacted]` in place of each secret."""
         for rule, pattern in PATTERNS:
-            words, count = pattern.subn(_replacement, words)
+            content, count = pattern.subn(_replacement, content)
             if count:
                 self.taken[rule] = self.taken.get(rule, 0) + count
-        return words
+        return content
 
     def value(self, value: Any) -> Any:
-        """Return the same JSON value with every text in it scrubbed; keys stay as they are."""
+        """Return a JSON value with every string in it redacted; keys stay as they are."""
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, dict):
@@ -67,6 +68,6 @@ class Redactor:
 
 
 def _replacement(secret: re.Match[str]) -> str:
-    """Keep the word before a value, `password=`, which tells what was there."""
+    """Return what replaces a secret; a prefix such as `password=` stays, to show what was there."""
     name = secret.groupdict().get("name") or ""
     return f"{name}[redacted]"

@@ -1,4 +1,4 @@
-"""All containers of an Engine, those that have ended too, by the two files it keeps of each."""
+"""Reads an Engine's containers, stopped ones too, from their config.v2.json and hostconfig.json."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ LIMITS = {"Memory": "memory", "PidsLimit": "pids-limit", "CpuQuota": "cpu-quota"
 
 
 class StoredContainer(TypedDict):
-    """A container, without its variables and its command: they may hold secrets."""
+    """A container, without its environment and its command, which may hold secrets."""
 
     id: str
     name: str
     image: str
-    service: str  # the Swarm's, whose task it is
+    service: str  # the Swarm service of which it is a task
     service_id: str
     state: str  # created | running | paused | restarting | exited | stopped (by somebody)
     pid: int
@@ -33,35 +33,38 @@ class StoredContainer(TypedDict):
     restarts: int
     exit_code: int
     error: str  # why the Engine could not start it
-    is_killed: bool  # for lack of memory
-    is_told_to_stop: bool  # or it was sent another signal
-    is_passing: bool  # it is removed as it ends
-    policy: str  # by which it is restarted: no | always | unless-stopped | on-failure
-    ports: list[str]  # that it publishes, or would: `ADDRESS:PORT/PROTOCOL`, mostly without address
+    is_killed: bool  # by the OOM killer
+    is_told_to_stop: bool  # it was sent the stop signal, or any other signal
+    is_passing: bool  # it is removed when it exits (`--rm`)
+    policy: str  # the restart policy: no | always | unless-stopped | on-failure
+    ports: list[str]  # published, or configured: `ADDRESS:PORT/PROTOCOL`; the address is often ""
     networks: list[str]
-    mounts: dict[str, str]  # paths of this machine, by where it has them
-    written: list[str]  # where it has those that it may write to
+    mounts: dict[str, str]  # paths on this machine, by their paths in the container
+    written: list[str]  # the paths in the container of its writable mounts
     logs: list[str]  # the driver, and its address if it has one
     limits: dict[str, str]
 
 
 def read_all(probes: Probes, data_root: str) -> list[StoredContainer]:
-    """Return them; one whose files are damaged is the Engine's trouble, and is left out."""
+    """Return the containers below a data-root, without those whose files are damaged.
+
+    Such damage is a fault of the Engine, not of a container.
+    """
     containers = []
     probes.stat(f"{data_root}/containers")  # raises PermissionError, where `glob` finds nothing
     for path in probes.glob(f"{data_root}/containers/*/{FILE}")[:MAX_CONTAINERS]:
         with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):
             file = json_text.parse(probes.read(path) or "")
-            settings = json_text.parse(probes.read(path.replace(FILE, "hostconfig.json")) or "")
-            containers.append(_container(file, settings))
+            host_config = json_text.parse(probes.read(path.replace(FILE, "hostconfig.json")) or "")
+            containers.append(_parse_container(file, host_config))
     return containers
 
 
-def _container(file: JsonObject, settings: JsonObject) -> StoredContainer:
+def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContainer:
     state = file["State"]
     labels = section(file, "Config", "Labels")
     mounts = {
-        place: mount for place, mount in section(file, "MountPoints").items() if mount["Source"]
+        target: mount for target, mount in section(file, "MountPoints").items() if mount["Source"]
     }
     return {
         "id": file["ID"],
@@ -69,7 +72,7 @@ def _container(file: JsonObject, settings: JsonObject) -> StoredContainer:
         "image": file["Config"]["Image"],
         "service": labels.get("com.docker.swarm.service.name", ""),
         "service_id": labels.get("com.docker.swarm.service.id", ""),
-        "state": _state(file),
+        "state": _container_state(file),
         "pid": state["Pid"],
         "began_at": time_of(state["StartedAt"]),
         "ended_at": time_of(state["FinishedAt"]),
@@ -78,18 +81,22 @@ def _container(file: JsonObject, settings: JsonObject) -> StoredContainer:
         "error": state["Error"],
         "is_killed": state["OOMKilled"],
         "is_told_to_stop": bool(file.get("HasBeenManuallyStopped")),
-        "is_passing": settings["AutoRemove"],
-        "policy": settings["RestartPolicy"]["Name"] or "no",
-        "ports": _ports(file, settings),
+        "is_passing": host_config["AutoRemove"],
+        "policy": host_config["RestartPolicy"]["Name"] or "no",
+        "ports": _published_ports(file, host_config),
         "networks": sorted(section(file, "NetworkSettings", "Networks")),
-        "mounts": {place: mount["Source"] for place, mount in mounts.items()},
-        "written": [place for place, mount in section(file, "MountPoints").items() if mount["RW"]],
-        "logs": log_target(settings["LogConfig"]["Type"], section(settings, "LogConfig", "Config")),
-        "limits": {option: str(settings.get(key) or 0) for key, option in LIMITS.items()},
+        "mounts": {target: mount["Source"] for target, mount in mounts.items()},
+        "written": [
+            target for target, mount in section(file, "MountPoints").items() if mount["RW"]
+        ],
+        "logs": log_target(
+            host_config["LogConfig"]["Type"], section(host_config, "LogConfig", "Config")
+        ),
+        "limits": {option: str(host_config.get(key) or 0) for key, option in LIMITS.items()},
     }
 
 
-def _state(file: JsonObject) -> str:
+def _container_state(file: JsonObject) -> str:
     for state in ("Paused", "Restarting", "Running"):
         if file["State"].get(state):
             return state.lower()
@@ -98,20 +105,23 @@ def _state(file: JsonObject) -> str:
     return "exited" if time_of(file["State"]["StartedAt"]) else "created"
 
 
-def _ports(file: JsonObject, settings: JsonObject) -> list[str]:
-    """Return those that were asked for, and those that the Engine has chosen."""
+def _published_ports(file: JsonObject, host_config: JsonObject) -> list[str]:
+    """Return the published ports: those that were requested, and those that the Engine chose."""
     ports = set()
-    for bindings in (section(settings, "PortBindings"), section(file, "NetworkSettings", "Ports")):
-        for inside, outsides in bindings.items():
-            for outside in outsides or ():
-                address = outside["HostIp"].replace("0.0.0.0", "")
-                if ":" not in address and outside["HostPort"].strip("0").isdecimal():
-                    ports.add(f"{address}:{outside['HostPort']}/{inside.partition('/')[2]}")
+    for bindings in (
+        section(host_config, "PortBindings"),
+        section(file, "NetworkSettings", "Ports"),
+    ):
+        for container_port, host_ports in bindings.items():
+            for binding in host_ports or ():
+                address = binding["HostIp"].replace("0.0.0.0", "")
+                if ":" not in address and binding["HostPort"].strip("0").isdecimal():
+                    ports.add(f"{address}:{binding['HostPort']}/{container_port.partition('/')[2]}")
     return sorted(ports)
 
 
 def log_target(driver: str, options: JsonObject) -> list[str]:
-    """Return a log driver, and where it connects to if no container starts without that."""
+    """Return a log driver, and its address if containers cannot start without reaching that."""
     address = options.get(f"{driver}-address", "localhost:24224" if driver == "fluentd" else "")
     is_needed = address and options.get("fluentd-async") != "true"
     if is_needed and not address.startswith(("udp", "unix")):
@@ -120,7 +130,7 @@ def log_target(driver: str, options: JsonObject) -> list[str]:
 
 
 def time_of(text: str) -> float:
-    """Return a time of the Engine's in s since 1970; 0 for the one that Go writes for none."""
+    """Return a timestamp of the Engine in seconds since 1970; 0 for Go's zero time."""
     if text.startswith("0001"):
         return 0.0
     whole_seconds = re.sub(r"\.\d+", "", text).replace("Z", "+00:00")

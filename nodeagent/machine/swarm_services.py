@@ -1,7 +1,7 @@
-"""The services of a native Swarm and their tasks, as a manager has them.
+"""The services of a native Swarm and their tasks, as a manager reports them.
 
-A service's spec stays the Engine's own JSON: whatever is written back has to have every field that
-was read, also those of later Engines.
+A service's spec stays in the Engine's own JSON: an update has to send every field that was read,
+including those that later Engines add.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class SwarmService:
     """One entry of `GET /services`. Its specs may have passwords among their variables."""
 
     id: str
-    version: int  # an update names it, and is refused if the service has changed since
+    version: int  # an update sends it, and is rejected if the service has changed since
     spec: JsonObject = field(repr=False)
     previous: JsonObject | None = field(default=None, repr=False)  # the Swarm's `PreviousSpec`
     update: str = ""  # updating | paused | completed | rollback_started | …; "": none since
@@ -62,7 +62,7 @@ def endpoint_of(spec: JsonObject) -> tuple[str, list[JsonObject]]:
 
 
 def force_update(spec: JsonObject) -> int:
-    """Return the counter that `docker service update --force` raises."""
+    """Return the counter that `docker service update --force` increments."""
     return int(section(spec, "TaskTemplate").get("ForceUpdate", 0))
 
 
@@ -78,11 +78,11 @@ class SwarmTask:
     """
 
     service_id: str
-    slot: int  # which replica it is; the task that replaces it has the same
-    node_id: str  # "": the Swarm has found none for it yet
+    slot: int  # which replica it is; the task that replaces it has the same slot
+    node_id: str  # "" while it is not scheduled
     state: str  # pending | preparing | starting | running | failed | rejected | …
-    is_wanted: bool  # it is to run, now or soon
-    error: str = ""  # why it has no node, or has failed
+    is_wanted: bool  # its desired state is ready or running
+    error: str = ""  # why it is not scheduled, or has failed
     changed_at: str = ""  # RFC 3339, in UTC
     spec: JsonObject = field(default_factory=dict, repr=False)  # the `TaskTemplate` it came from
     ports: tuple[JsonObject, ...] = ()  # those that it publishes in host mode
@@ -112,5 +112,5 @@ class SwarmTask:
 
     @property
     def is_running(self) -> bool:
-        """Whether it runs and is to go on; with a health check, that has passed."""
+        """Whether it runs and is desired to; if it has a health check, that has passed."""
         return self.is_wanted and self.state == "running"

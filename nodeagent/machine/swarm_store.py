@@ -1,6 +1,6 @@
-"""All that a native Swarm knows, as its managers keep it: each object in the bytes that they wrote.
+"""The Raft store of a native Swarm, with each object in the encoding that the managers wrote.
 
-The numbers of fields are those of moby/swarmkit, api/{snapshot,raft,objects,specs,types}.proto.
+The field numbers are those of moby/swarmkit, api/{snapshot,raft,objects,specs,types}.proto.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from nodeagent.machine import protobuf
 
-# By the kind's name, its field in `StoreSnapshot` and its field in `StoreAction`.
+# For each kind of object, its field number in `StoreSnapshot` and in `StoreAction`.
 _KINDS = {
     "node": (1, 2),
     "service": (2, 3),
@@ -22,7 +22,7 @@ _KINDS = {
     "config": (9, 10),
     "volume": (10, 11),
 }
-_IN_SNAPSHOT = {in_action: in_snapshot for in_snapshot, in_action in _KINDS.values()}
+_SNAPSHOT_FIELDS = {in_action: in_snapshot for in_snapshot, in_action in _KINDS.values()}
 _REMOVE = 3  # `StoreActionKind`; the others create and update
 _MANAGER, _ACCEPTED, _ISSUED = 1, 1, 3  # `NodeRole`, `NodeSpec.Membership`, `IssuanceStatus.State`
 _LAMPORT_CLOCK, _DATA_PATH_PORT = 6, 13  # fields of `Cluster`
@@ -32,7 +32,7 @@ _LAMPORT_TICKS_SKIPPED = 2 * 2 * 365
 
 @dataclass
 class SwarmStore:
-    """The Swarm's objects after the entry of its log that has this index and term."""
+    """The Swarm's objects as of the Raft log entry with this index and term."""
 
     index: int = 0
     term: int = 0
@@ -40,7 +40,7 @@ class SwarmStore:
 
     @classmethod
     def parse(cls, index: int, term: int, snapshot: bytes) -> SwarmStore:
-        """Read a `StoreSnapshot`. Raises ValueError, as all methods do for other bytes."""
+        """Parse a `StoreSnapshot`. Like all methods, it raises ValueError for malformed data."""
         store = cls(index, term)
         for kind, content in protobuf.fields(snapshot):
             if not isinstance(content, bytes):
@@ -49,56 +49,56 @@ class SwarmStore:
         return store
 
     def dump(self) -> bytes:
-        """Return a `StoreSnapshot`."""
+        """Encode the objects as a `StoreSnapshot`."""
         return protobuf.message(*((kind, content) for (kind, _), content in self.objects.items()))
 
     def apply(self, request: bytes) -> None:
-        """Make the changes of one entry of the log, an `InternalRaftRequest`."""
+        """Apply one entry of the Raft log, an `InternalRaftRequest`."""
         for number, action in protobuf.fields(request):
             if number != 2 or not isinstance(action, bytes):
                 continue
             [target] = dict(protobuf.fields(action)).keys() - {1}
-            if target not in _IN_SNAPSHOT:
+            if target not in _SNAPSHOT_FIELDS:
                 raise ValueError(f"objects of a kind ({target}) that needs a newer nodeagent")
             content = protobuf.part(action, target)
-            key = (_IN_SNAPSHOT[target], protobuf.part(content, 1))
+            key = (_SNAPSHOT_FIELDS[target], protobuf.part(content, 1))
             if protobuf.number(action, 1) == _REMOVE:
                 self.objects.pop(key, None)
             else:
                 self.objects[key] = content
 
     def version(self, kind: str, id_: str) -> int:
-        """Return an object's `Version.Index`; -1 if it is not there."""
-        content = self._find(kind, id_)
+        """Return an object's `Version.Index`; -1 if it does not exist."""
+        content = self._find_object(kind, id_)
         return protobuf.number(content, 2, 1, 1) if content else -1
 
     def data(self, kind: str, id_: str) -> bytes:
-        """Return what a secret or a config holds."""
-        return protobuf.part(self._find(kind, id_), 3, 2)
+        """Return the content of a secret or a config."""
+        return protobuf.part(self._find_object(kind, id_), 3, 2)
 
     def registry_account(self, service_id: str) -> str:
-        """Return what `--with-registry-auth` gave a service, as the API's header has it; or ""."""
-        return protobuf.part(self._find("service", service_id), 3, 2, 1, 10, 64).decode()
+        """Return a service's credentials from `--with-registry-auth` as the API's header; or ""."""
+        return protobuf.part(self._find_object("service", service_id), 3, 2, 1, 10, 64).decode()
 
     def has_own_subnet(self, network_id: str) -> bool:
-        """Whether its owner has given a network its addresses, and not the Swarm."""
-        return bool(protobuf.part(self._find("network", network_id), 3, 5, 3))
+        """Whether a network's subnet was specified by its owner, not allocated by the Swarm."""
+        return bool(protobuf.part(self._find_object("network", network_id), 3, 5, 3))
 
     @property
     def swarm_id(self) -> str:
-        return protobuf.part(self._cluster(), 1).decode()
+        return protobuf.part(self._cluster_object(), 1).decode()
 
     @property
     def authority(self) -> tuple[bytes, bytes]:
         """The certificate and the key of the Swarm's CA, in PEM; an external one has no key."""
-        root = protobuf.part(self._cluster(), 4)
+        root = protobuf.part(self._cluster_object(), 4)
         return protobuf.part(root, 2), protobuf.part(root, 1)
 
     def with_manager(self, node_id: str, created_at: int) -> SwarmStore:
-        """Return a copy that has a new manager's node; `created_at` is in s since 1970.
+        """Return a copy with a node object for a new manager; `created_at` is in s since 1970.
 
-        A leader that has to create its own node takes the Swarm for a new one: it gives itself the
-        default data path port, and creates a network `ingress` (manager.go, `becomeLeader`).
+        A leader that has to create its own node object treats the Swarm as new: it uses the default
+        data path port, and creates a network `ingress` (manager.go, `becomeLeader`).
         """
         id_ = node_id.encode()
         version = protobuf.message((1, self.index))
@@ -106,32 +106,33 @@ class SwarmStore:
         meta = protobuf.message((1, version), (2, time), (3, time))
         spec = protobuf.message((2, _MANAGER), (3, _ACCEPTED))
         certificate = protobuf.message((1, _MANAGER), (3, protobuf.message((1, _ISSUED))), (5, id_))
-        port = protobuf.number(self._cluster(), _DATA_PATH_PORT)
+        port = protobuf.number(self._cluster_object(), _DATA_PATH_PORT)
         node = protobuf.message(
             (1, id_), (2, meta), (3, spec), (8, certificate), (9, _MANAGER), (11, port)
         )
-        return self._with("node", node)
+        return self._with_object("node", node)
 
     def with_lamport_clock_advanced(self) -> SwarmStore:
-        """Return a copy whose next keys for gossip and IPsec get times that no key has had.
+        """Return a copy whose next gossip and IPsec keys get Lamport times that no key has had.
 
-        An Engine tells keys apart by their Lamport times alone. One that has outlived its managers
-        may keep a key from after the backup, and would take a new key of the same time for that one
-        (moby daemon/libnetwork/agent.go, `handleKeyChange`).
+        An Engine identifies keys only by their Lamport times. One that has outlived its managers
+        may have a key from after the backup, and would mistake a new key with the same time for
+        that one (moby daemon/libnetwork/agent.go, `handleKeyChange`).
         """
-        cluster = self._cluster()
+        cluster = self._cluster_object()
         clock = protobuf.number(cluster, _LAMPORT_CLOCK) + _LAMPORT_TICKS_SKIPPED
-        # Of a number that comes twice in a message, the last one counts.
-        return self._with("cluster", cluster + protobuf.message((_LAMPORT_CLOCK, clock)))
+        # If an integer field occurs twice in a message, the last value counts.
+        return self._with_object("cluster", cluster + protobuf.message((_LAMPORT_CLOCK, clock)))
 
-    def _with(self, kind: str, content: bytes) -> SwarmStore:
+    def _with_object(self, kind: str, content: bytes) -> SwarmStore:
         key = (_KINDS[kind][0], protobuf.part(content, 1))
         return replace(self, objects={**self.objects, key: content})
 
-    def _find(self, kind: str, id_: str) -> bytes:
+    def _find_object(self, kind: str, id_: str) -> bytes:
+        """Return an encoded object; empty if it does not exist."""
         return self.objects.get((_KINDS[kind][0], id_.encode()), b"")
 
-    def _cluster(self) -> bytes:
+    def _cluster_object(self) -> bytes:
         for (kind, _), content in self.objects.items():
             if kind == _KINDS["cluster"][0]:
                 return content

@@ -1,9 +1,9 @@
-"""What a terminal may get to read: text, and the escape sequences of our own.
+"""Removes control characters from output, except for the program's own escape sequences.
 
-Much of what nodeagent prints was written by others: other machines, containers, logs, bundles of
-facts. A terminal obeys control characters in it: it takes back lines, hides text, or types. So the
-standard streams pass everything through `readable` (adapters/standard_streams.py), and no verb has to think
-of it. The program marks its own sequences with `own`, and nobody else can.
+Much of what nodeagent prints comes from elsewhere: other machines, containers, logs, bundles of
+facts. Control characters in it could make a terminal erase lines, hide text, or inject input. So
+the standard streams pass everything through `sanitize` (adapters/standard_streams.py), and no verb
+has to take care of it. The program marks its own sequences with `trusted`, which cannot be forged.
 """
 
 from __future__ import annotations
@@ -12,34 +12,34 @@ import os
 import re
 from typing import Any
 
-_MARK = f"\x1b{os.urandom(8).hex()}"  # of this process; stands for the escape character
-# C0 without tab and newline, DEL and C1; line and paragraph separators; and all that has the
-# property Bidi_Control, by which text shows in another order: https://www.unicode.org/reports/tr9
+_TRUSTED_ESCAPE = f"\x1b{os.urandom(8).hex()}"  # replaces the escape character; random per process
+# C0 without tab and newline, DEL and C1; line and paragraph separators; and all characters with the
+# property Bidi_Control, which reorder text: https://www.unicode.org/reports/tr9
 _CONTROLS = "\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"
-# A whole control sequence goes, such as a colour: the rest of it would be noise (ECMA-48, 5.4).
+# A control sequence, such as a colour, is removed whole, or its rest would be noise (ECMA-48, 5.4).
 _SEQUENCE = r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"
-_REMOVED = re.compile(f"{_MARK}|{_SEQUENCE}|[{_CONTROLS}]")
+_REMOVED = re.compile(f"{_TRUSTED_ESCAPE}|{_SEQUENCE}|[{_CONTROLS}]")
 
 
 def own(sequence: str) -> str:
-    """Return an escape sequence so that `readable` lets it pass."""
-    return sequence.replace("\x1b", _MARK)
+    """Mark an escape sequence as the program's own, so that `sanitize` keeps it."""
+    return sequence.replace("\x1b", _TRUSTED_ESCAPE)
 
 
 def readable(text: str) -> str:
-    """Return a text without what a terminal would obey, but with our `own` sequences."""
-    return _REMOVED.sub(lambda found: "\x1b" if found[0] == _MARK else "", text)
+    """Return a text without control characters and escape sequences, except `trusted` ones."""
+    return _REMOVED.sub(lambda found: "\x1b" if found[0] == _TRUSTED_ESCAPE else "", text)
 
 
 def one_line(text: str) -> str:
-    """Return a text of others as words that can stand within a line, a table or a picture."""
+    """Return only the printable characters of untrusted text, for a line, a table or a chart."""
     if text.isprintable():  # as nearly all are
         return text
     return "".join(filter(str.isprintable, text))
 
 
 def one_line_each(data: Any) -> Any:
-    """Return data with each text in it as `one_line`: JSON, too, may end up on a terminal."""
+    """Apply `one_line` to each string in JSON data, because JSON may end up on a terminal too."""
     if isinstance(data, str):
         return one_line(data)
     if isinstance(data, dict):

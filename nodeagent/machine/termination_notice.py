@@ -1,4 +1,4 @@
-"""What a provider announces before it takes a machine away."""
+"""The notice that a provider gives before it terminates a machine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class TerminationNotice:
-    """Without a reason, the provider has announced nothing."""
+    """An empty `reason` means that the provider has announced nothing."""
 
     reason: str = ""
-    deadline: float = math.inf  # from when the machine may lose its power, in s since 1970
+    deadline: float = math.inf  # when the machine may be powered off, in s since 1970

@@ -1,4 +1,4 @@
-"""Versions of programs, compared."""
+"""Compares version strings."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import re
 
 
 def numbers(version: str) -> tuple[int, ...]:
-    """Return what versions are compared by: 0.10 is newer than 0.9.
+    """Return the numbers in a version, by which versions compare: 0.10 is newer than 0.9.
 
-    Any text has one, also what another node calls its version: of a long number, parts are taken.
+    It accepts any text, including whatever another node reports as its version: a very long number
+    is split into several.
     """
     return tuple(int(number) for number in re.findall("[0-9]{1,18}", version))
