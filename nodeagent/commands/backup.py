@@ -69,7 +69,7 @@ def local_backup_job() -> BackupJob:
     from nodeagent.features.backups.job import BackupJob
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.machine.protocols import without_sd_notify
+    from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.steps.node import node_spec
 
     host = without_sd_notify(local_host())

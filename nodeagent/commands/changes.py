@@ -144,11 +144,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _accept_as_baseline() -> int:
     """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import report
 
     verdict = record_under_lock(ignores_baseline=True)
     if verdict is not None:
-        print(f"this node is not healthy: {diagnose.message(verdict)}")
+        print(f"this node is not healthy: {report.headline(verdict)}")
         return Exit.BLOCKED
     print("diagnose compares with this node as it is now")
     return Exit.OK

@@ -110,7 +110,7 @@ def look_at_steps(report: Tell) -> None:
     from nodeagent.converge.changes import EnableUnit
     from nodeagent.converge.cycle import StepResult, run_cycle
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.machine.protocols import without_sd_notify
+    from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.operations.provision import install
     from nodeagent.steps.node import node_spec
 

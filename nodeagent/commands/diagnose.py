@@ -81,7 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises UsageError when a check is named that does not exist, or a bundle cannot be read.
     """
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import report
 
     _refuse_unknown_checks(arguments)
     if arguments.explain or arguments.list:
@@ -89,7 +89,7 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK
 
     facts, verdict, took_s = _collect_and_judge(arguments)
-    exit_code = diagnose.EXITS[verdict.outcome]
+    exit_code = report.EXIT_CODES[verdict.outcome]
     if arguments.bundle:
         _write_bundle(arguments.bundle, facts, verdict, took_s)
         if arguments.bundle == Path("-"):
@@ -101,27 +101,27 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import run_checks
 
     names = [*arguments.only]
     if arguments.explain:
         names.append(arguments.explain)
     for name in names:
-        if not diagnose.named(name):
-            raise UsageError(f"no check is called {name!r} ({diagnose.meant(name)})")
+        if not run_checks.find_checks(name):
+            raise UsageError(f"no check is called {name!r} ({run_checks.suggest_name(name)})")
 
 
 def _print_checks(arguments: argparse.Namespace) -> None:
     """Print the page of one check or more, or the list of all."""
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import report, run_checks
 
     if arguments.explain:
-        for check in diagnose.named(arguments.explain):
-            sys.stdout.write(diagnose.explain(check))
+        for check in run_checks.find_checks(arguments.explain):
+            sys.stdout.write(report.check_page(check))
     elif arguments.json:
-        print(json.dumps(diagnose.listed_as_json(), indent=2))
+        print(json.dumps(report.check_list_as_json(), indent=2))
     else:
-        sys.stdout.write(diagnose.listed())
+        sys.stdout.write(report.check_list())
 
 
 def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
@@ -131,7 +131,7 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
     verdict is a line on standard error.
     """
     from nodeagent.commands.common import ask_steps
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import report, run_checks
     from nodeagent.diagnose.concurrent_changes import steady_look
     from nodeagent.diagnose.facts import Comparison, Context
     from nodeagent.machine.adapters.files import LocalFiles
@@ -149,8 +149,10 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
             context = Context(
                 LocalProbes(), is_deep=arguments.deep, ask_steps=ask_steps, comparison=comparison
             )
-            facts = diagnose.look(context, only=arguments.only, is_whole=bool(arguments.bundle))
-        return facts, diagnose.diagnose(facts, only=arguments.only)
+            facts = run_checks.collect_facts(
+                context, only=arguments.only, wait_for_all=bool(arguments.bundle)
+            )
+        return facts, run_checks.diagnose(facts, only=arguments.only)
 
     while True:
         began = time.monotonic()
@@ -160,7 +162,7 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
         took_s = time.monotonic() - began
         if verdict.outcome == "ok" or time.monotonic() >= deadline:
             return facts, verdict, took_s
-        message = diagnose.message(verdict)
+        message = report.headline(verdict)
         if message != last_message:
             print(message, file=sys.stderr, flush=True)
             last_message = message
@@ -190,10 +192,10 @@ def _read_bundle(path: Path) -> Facts:
 
 def _write_bundle(path: Path, facts: Facts, verdict: Verdict, took_s: float) -> None:
     """Write facts and verdict to a file for root alone, or to standard output for `-`."""
-    from nodeagent.diagnose import bundle, diagnose
+    from nodeagent.diagnose import bundle, report
     from nodeagent.machine.adapters.files import LocalFiles
 
-    judgement = diagnose.as_json(verdict, facts, took_s)
+    judgement = report.as_json(verdict, facts, took_s)
     text = bundle.pack(facts, judgement)
     if path == Path("-"):
         sys.stdout.write(text)
@@ -206,15 +208,15 @@ def _print_verdict(
     arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
 ) -> None:
     from nodeagent.agent import status
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import report
     from nodeagent.machine.adapters.terminal import has_colours
 
     if arguments.json:
-        judgement = diagnose.as_json(verdict, facts, took_s)
+        judgement = report.as_json(verdict, facts, took_s)
         print(json.dumps(judgement, indent=2))
         return
-    paint = diagnose.Paint(is_on=has_colours())
-    text = diagnose.text(verdict, status.columns(), took_s, is_all=arguments.all, paint=paint)
+    paint = report.Paint(is_on=has_colours())
+    text = report.as_text(verdict, status.columns(), took_s, is_all=arguments.all, paint=paint)
     sys.stdout.write(text)
 
 

@@ -76,7 +76,7 @@ def look_ahead(report: Tell, spec_path: Path = paths.SPEC) -> None:
     from nodeagent.agent.status import plan_row
     from nodeagent.converge import cycle
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.machine.protocols import without_sd_notify
+    from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.steps.node import node_spec
 
     host = without_sd_notify(local_host())

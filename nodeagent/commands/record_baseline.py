@@ -62,7 +62,7 @@ def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
     from nodeagent.diagnose.baseline import record_baseline
     from nodeagent.machine import polling
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.machine.protocols import without_sd_notify
+    from nodeagent.machine.host_wrappers import without_sd_notify
 
     host = without_sd_notify(local_host())
     if not host.files.exists(paths.IDENTITY):

@@ -43,12 +43,12 @@ def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_IMAGE) 
 
 
 def _warn_of_unknown_checks(muted_checks: tuple[str, ...], file_name: str) -> None:
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import run_checks
 
     for check in muted_checks:
-        if not diagnose.named(check):
+        if not run_checks.find_checks(check):
             message = f"no check is called {check!r}"
-            hint = diagnose.meant(check)
+            hint = run_checks.suggest_name(check)
             problem = Problem(file_name, None, "diagnose.mute", message, hint)
             log.warning("%s", problem)
 

@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0 when there was a boot to show; raises HostError when none is known."""
     from nodeagent.agent import status, timeline
     from nodeagent.commands import timeline_report
-    from nodeagent.diagnose.diagnose import Paint
+    from nodeagent.diagnose.report import Paint
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.terminal import has_colours
 

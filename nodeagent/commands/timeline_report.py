@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from nodeagent.agent.status import paragraph
 from nodeagent.agent.timeline import LONG_SHARE, Boot, Phase
-from nodeagent.diagnose.diagnose import Paint
+from nodeagent.diagnose.report import Paint
 from nodeagent.steps.records.update_records import Update
 
 

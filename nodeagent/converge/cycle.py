@@ -23,8 +23,9 @@ from nodeagent.converge.changes import Change, changed_path, is_marker, leaves_d
 from nodeagent.converge.plan import AnyStep, Plan
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import HostError, without_tokens
+from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.protocols import Host, cached_consul, cached_host, with_markers_in_memory
+from nodeagent.machine.protocols import Host
 from nodeagent.machine.terminal_text import one_line
 from nodeagent.spec.spec import NodeSpec
 

@@ -49,7 +49,7 @@ def cached_host(host: Host) -> Host:
         systemd=_with_methods(host.systemd, unit=unit),
         engine=_with_cached_methods(host.engine, "info", "swarm_nodes"),
         network=_with_cached_methods(host.network, "interfaces", "rules"),
-        resolver=_with_cached_methods(host.resolver, "routed"),
+        resolver=_with_cached_methods(host.resolver, "routing_domains"),
     )
 
 
@@ -76,7 +76,7 @@ def cached_consul(host: Host) -> Host:
             found |= _entries_with_prefix(entries_by_prefix[covering], prefix)
         return found
 
-    queries = ("members", "voters", "passing", "registrations", "tokens", "policies")
+    queries = ("members", "voters", "passing_nodes", "registrations", "tokens", "policies")
     consul = _with_cached_methods(host.consul, *queries)
     consul = _with_methods(consul, get=get)
     return replace(host, consul=consul)

@@ -308,7 +308,7 @@ class Network(Protocol):
 class Metadata(Protocol):
     """The provider's metadata service."""
 
-    def ask(self) -> Droplet:
+    def query(self) -> Droplet:
         """Return this machine's metadata; raises HostError if there is no metadata service."""
 
 

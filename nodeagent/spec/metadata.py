@@ -29,7 +29,7 @@ def fetch(spec: Spec, host: Host) -> Spec:
     spec = from_cache(spec, cached_text)
     if not needs_metadata(spec):
         return spec
-    droplet = host.metadata.ask()
+    droplet = host.metadata.query()
     filled_spec = _fill_placeholders(spec, droplet)
     if needs_metadata(filled_spec):
         problem = Problem(

@@ -34,16 +34,16 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 sys.path.insert(0, "/mnt")
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.model import Word
+from nodeagent.machine.model import CommandWord
 program = Dockerd()
 words, texts = json.load(sys.stdin)
-command = tuple(Word(word, "unit") for word in words)
+command = tuple(CommandWord(word, "unit") for word in words)
 said = []
 for number, text in enumerate(texts):
     file = Path("/run", f"candidate-{number}.json")
     file.write_text(text)
     file.chmod(0o600)
-    said.append(program.refusal(file, command))
+    said.append(program.validation_error(file, command))
     file.unlink()
 print(json.dumps([program.version(), program.has_consul(), said]))
 """

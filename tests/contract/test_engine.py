@@ -886,7 +886,7 @@ def test_an_archive_that_is_none_is_an_error(
 
 CALLS: dict[str, Callable[[Any], object]] = {
     "swarm_tokens": lambda e: e.swarm_tokens(),
-    "swarm_is_bare": lambda e: e.swarm_is_bare(),
+    "swarm_is_empty": lambda e: e.swarm_is_empty(),
     "swarm_init": lambda e: e.swarm_init("127.0.0.1", {}),
     "swarm_join": lambda e: e.swarm_join("127.0.0.1", "127.0.0.2:2377", "SWMTKN-1-x-y"),
     "swarm_leave": lambda e: e.swarm_leave(),
@@ -913,7 +913,7 @@ def failures(engine: object, *names: str) -> dict[str, HostError | None]:
     return found
 
 
-SWARM_CALLS = ("swarm_tokens", "swarm_is_bare", "swarm_init", "swarm_join", "swarm_leave", "info")
+SWARM_CALLS = ("swarm_tokens", "swarm_is_empty", "swarm_init", "swarm_join", "swarm_leave", "info")
 CONTAINER_CALLS = (
     *("has_image", "pull_image", "container", "run_container", "start_container"),
     *("restart_container", "remove_container"),
@@ -1072,7 +1072,7 @@ def test_an_engine_that_hangs_is_an_error_in_bounded_time(
 ) -> None:
     monkeypatch.setattr("nodeagent.machine.adapters.engine.IMAGE_TIMEOUT_S", TIMEOUT_S)
     _, second = machines
-    calls = ("swarm_is_bare", "has_image", "pull_image", "container", "start_container", "info")
+    calls = ("swarm_is_empty", "has_image", "pull_image", "container", "start_container", "info")
     used = [daemon(second) for _ in calls]
     assert all(engine.info() for engine in used)
     second.sh("systemctl kill --signal=STOP docker.service")

@@ -79,7 +79,7 @@ def test_a_root_is_all_there_is_and_nothing_of_it_is_run(tmp_path: Path) -> None
         "import sys; from pathlib import Path\n"
         "from nodeagent.machine.adapters.files import LocalFiles\n"
         "from shutil import which\n"
-        "files = LocalFiles(); files.enter(Path(sys.argv[1]))\n"
+        "files = LocalFiles(); files.chroot(Path(sys.argv[1]))\n"
         "print(files.names(Path('/')), files.read(Path('/etc/link')), sys.path, which('true'))"
     )
     (tmp_path / "bin").mkdir()

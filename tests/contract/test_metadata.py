@@ -93,7 +93,7 @@ def with_private(value: object) -> str:
 def test_it_is_read(text: str, address: str) -> None:
     """Never the anchor's address or a reserved one."""
     with service(text) as client:
-        assert client.ask() == Droplet("nyc3", address)
+        assert client.query() == Droplet("nyc3", address)
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_it_is_read(text: str, address: str) -> None:
 )
 def test_what_it_should_not_say_is_told(text: str, says: str) -> None:
     with service(text) as client, pytest.raises(HostError, match=says) as raised:
-        client.ask()
+        client.query()
     assert str(raised.value).startswith("could not ask the metadata service: ")
 
 
@@ -125,7 +125,7 @@ def test_a_broken_off_answer_is_an_error() -> None:
         file.write(data[:-1])
 
     with service(json.dumps(ANSWER), write=half) as client, pytest.raises(HostError):
-        client.ask()
+        client.query()
 
 
 def test_an_answer_in_drops_is_given_up() -> None:
@@ -140,11 +140,11 @@ def test_an_answer_in_drops_is_given_up() -> None:
         service(json.dumps(ANSWER), write=drip) as client,
         pytest.raises(HostError, match=r"no answer within 0\.5 s"),
     ):
-        client.ask()
+        client.query()
 
 
 def test_no_service_is_an_error() -> None:
     with service("", status=503) as client, pytest.raises(HostError, match="503"):
-        client.ask()
+        client.query()
     with pytest.raises(HostError, match="refused"):
-        client.ask()  # its server has ended
+        client.query()  # its server has ended

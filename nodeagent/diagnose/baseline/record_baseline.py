@@ -59,14 +59,14 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
 
     The imports are local because most hourly runs do not need them.
     """
-    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose import run_checks
     from nodeagent.diagnose.facts import active_probes
 
-    facts = diagnose.look(context)
+    facts = run_checks.collect_facts(context)
     passed_probes: list[str] = []
     for source in active_probes.SOURCES:
         passed_probes += (facts.known(source) or active_probes.NO_TRIALS)["worked"]
-    return diagnose.diagnose(facts), tuple(passed_probes)
+    return run_checks.diagnose(facts), tuple(passed_probes)
 
 
 def is_healthy_verdict(verdict: Verdict) -> bool:

@@ -28,7 +28,7 @@ JUST_EXITED_S = 10.0  # somebody, or the Engine, may be about to start it again
 JUST_STARTED_S = 20.0  # its program may not listen yet
 MAX_RESTARTS = 2  # this many may be a coincidence
 MAX_ERROR_LENGTH = 200
-IF_INTENDED = "if this is intended: nodeagent changes --remember"
+IF_INTENDED = "if this is intended: nodeagent changes --record-baseline"
 
 
 def _failed_probes(facts: Facts, source: Source[Trials]) -> dict[str, str]:

@@ -32,6 +32,7 @@ class SpecFacts(TypedDict, total=False):
     """What checks need of the spec, by its own keys; or only `problem`."""
 
     problem: str  # why it cannot be used; "" if it can
+    is_missing: bool  # the problem is that there is no such file
     cluster: str
     role: str
     servers: int
@@ -72,7 +73,7 @@ class StartupProgress(TypedDict):
 
 def _spec_facts(context: Context) -> SpecFacts:
     if not context.has(paths.SPEC):
-        return {"problem": f"{paths.SPEC} is not there"}
+        return {"problem": f"{paths.SPEC} is not there", "is_missing": True}
     try:
         spec = context.load_spec()
     except SpecError as error:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from nodeagent import paths
 from nodeagent.converge.changes import StartTransientUnit
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.drain import drain_client
 from nodeagent.machine.protocols import Host
@@ -59,7 +60,7 @@ class ShutdownDrain:
     _has_created_unit: bool = False  # in this process; the unit outlives a restart of the agent
     _is_polling_wanted: threading.Event = field(default_factory=threading.Event)
 
-    def follow(self, spec: NodeSpec) -> None:
+    def follow(self, spec: NodeSpec, _cycle: Cycle) -> None:
         """Take the current spec after a round, and make sure that the shutdown unit is active."""
         self._spec = spec
         if spec.is_disposable:

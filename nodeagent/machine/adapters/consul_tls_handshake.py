@@ -20,7 +20,7 @@ class Greeter:
     """Speaks for the node whose Consul has its files in a directory."""
 
     def greet(self, files: Path, address: str, name: str) -> str:
-        """See `ConsulAgent.greet`."""
+        """See `ConsulAgent.probe_tls`."""
         rpc = (address, paths.CONSUL_RPC_PORT)
         try:
             authorities = files / paths.CONSUL_AUTHORITIES.name

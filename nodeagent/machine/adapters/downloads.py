@@ -25,7 +25,7 @@ class ImageFiles:
     """Implements `Images`."""
 
     def __init__(self) -> None:
-        self._images = OutOfProcess("nodeagent.machine.adapters.image_archives", "Images")
+        self._images = OutOfProcess("nodeagent.machine.adapters.image_archives", "ImageArchives")
 
     def id(self, image: str) -> str:
         return str(self._images.call("id", image))

@@ -36,7 +36,7 @@ class MetadataService:
         self._port = port
         self._within_s = within_s
 
-    def ask(self) -> Droplet:
+    def query(self) -> Droplet:
         """Return what the service says of this machine.
 
         Raises HostError if nothing answers, or not as DigitalOcean's documentation has it.

@@ -7,7 +7,7 @@ token sealed for the servers. Any server compares the name and the address with 
 creates the token and signs the certificate.
 
 One step serves both roles: `_diff_as_worker` is a worker's part, and `_diff_as_server` a server's.
-Once this node's token is known to exist in Consul, the step writes paths.STORE_READY, for which the
+Once this node's token is known to exist in Consul, the step writes `paths.STORE_READY`, for which the
 step `engine` waits.
 """
 

@@ -14,7 +14,8 @@ from typing import Generic, cast
 from nodeagent import paths
 from nodeagent.converge.plan import Observed, Plan, Step, block, wait
 from nodeagent.errors import HostError
-from nodeagent.machine.protocols import Files, Host, cached_host
+from nodeagent.machine.host_wrappers import cached_host
+from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.spec import NodeSpec
 
 

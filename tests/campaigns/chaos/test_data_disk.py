@@ -98,7 +98,9 @@ def mount_over_a_container(machine: Machine, mount: str) -> None:
 
     def advice() -> str | Waiting:
         step = wait_identity(machine, "blocked")
-        return step["fix"] if step["sentence"].endswith("beside that: mine") else Waiting(step)
+        return (
+            step["fix"] if step["sentence"].endswith("outside that disk: mine") else Waiting(step)
+        )
 
     machine.sh(wait_until(advice, 90, "it to be named").partition(": ")[2], timeout_s=90)
 

@@ -129,7 +129,7 @@ def test_killed_after_every_change_under_the_old_names(lab: Lab, tmp_path: Path)
         assert "failed" not in survivor.sh("nodeagent consul members")
         changes = server.read("/root/changes").splitlines()
         print(*changes, sep="\n")
-        assert {*POWER_CUTS, "tell all nodes that the cluster is back"} < set(changes)
+        assert {*POWER_CUTS, "mark the restore as complete for all nodes"} < set(changes)
         assert [each for each in changes if each.startswith("give worker-k2 the labels")]
 
         # The spec names the backup for ever, and a server that has run does not go back to it.

@@ -157,8 +157,8 @@ def test_what_is_meant_is_a_note_that_is_always_shown(pair: list[Machine]) -> No
     worker = pair[1]
     remember(worker)
     worker.sh("docker stop -t 0 web")
-    finding_with(worker, "use.aside", "--remember")
-    worker.sh("nodeagent changes --remember", timeout_s=120)
+    finding_with(worker, "use.aside", "--record-baseline")
+    worker.sh("nodeagent changes --record-baseline", timeout_s=120)
     printed = worker.sh("nodeagent diagnose")
     assert printed.startswith("OK ")
     assert "container web was stopped by hand at 20" in printed
@@ -175,10 +175,10 @@ def test_a_node_that_was_never_well_is_compared_with_a_sibling(pair: list[Machin
     (new.root / KEYRING[1:]).write_bytes((worker.root / KEYRING[1:]).read_bytes())
     new.write("/etc/apt/apt.conf.d/proxy", 'Acquire::http::Proxy "http://10.10.0.1:3128";\n')
     with cluster.ready([new]):
-        words = ("3128", f"unlike on {worker.name}, which is well: /etc/apt/apt.conf.d/proxy")
+        words = ("3128", f"unlike on {worker.name}, which is healthy: /etc/apt/apt.conf.d/proxy")
         finding = finding_with(new, "use.packages", *words)
         assert finding["fix"] == ["apt-get update"], "nothing of another node's is advised"
-        new.write("/root/sketch", worker.sh("nodeagent changes --sketch"))
+        new.write("/root/sketch", worker.sh("nodeagent changes --digest"))
         new.sh(f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}")
         assert "/etc/apt/apt.conf.d/proxy is new" in new.sh("nodeagent changes --like /root/sketch")
         new.sh(f"systemctl start {paths.AGENT_UNIT}; nodeagent leave", timeout_s=240)

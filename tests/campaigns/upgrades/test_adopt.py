@@ -122,10 +122,10 @@ def test_what_people_have_killed_at_every_point_and_given_up(lab: Lab, tmp_path:
         adopt = "nodeagent adopt demo machines.txt"
         said = " ".join(made.laptop.must(f"{adopt} --plan").split())
         for words in (
-            "ivy: left out, for it is down",
+            "ivy: left out, because it is down",
             "Engine 20.10",
             "the cluster's are 1000 higher",
-            "Two managers can spare none",
+            "Two managers tolerate no failure",
             "gum stays at 198.51.100.42 in the Swarm",
         ):
             assert words in said
@@ -206,7 +206,7 @@ def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Pa
 
         said = " ".join(made.laptop.must(command("--plan", first)).split())
         assert "cedar at 10.10.9.13: to be a server" in said
-        assert "asks: left out, for it is not reached" in said
+        assert "asks: left out, because it is not reached" in said
         assert "The old entry of elder, which is down, will be removed." in said
         assert "alder, birch, cedar, daisy, elder: dns, log-driver, log-opts" in said
         assert_without_nodeagent(made)

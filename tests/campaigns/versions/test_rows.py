@@ -42,7 +42,7 @@ def test_a_process_runs_only_beside_an_engine_that_loses_rows(pair: Pair) -> Non
     pair.have_mended()
     pid = pair.server.sh(f"systemctl show -P MainPID {REPAIR_FDB.unit}")
     assert f"pid={pid}," not in pair.server.sh("ss --listening --tcp --udp --unix --processes")
-    assert "the row" not in pair.server.journal(REPAIR_FDB.unit), "nothing was lost"
+    assert "the FDB entry" not in pair.server.journal(REPAIR_FDB.unit), "nothing was lost"
 
 
 def test_rows_that_were_deleted_are_back_within_seconds(pair: Pair) -> None:

@@ -67,14 +67,14 @@ def test_what_was_removed_is_brought_back(site: Site) -> None:
 
     wait_until(is_gone, 60, "the stack's network to go")
     site.take_away(server)  # the newest one has none of it
-    command = pages.printed("backups.md", "--bring-back")
+    command = pages.printed("backups.md", "--restore-object")
     assert "secret shop_word is back" in server.sh(command)
     again = server.run("sh", "-c", command, check=False)
     assert (again.returncode, "remove it first" in again.stderr) == (3, True)
-    said = server.sh("nodeagent backup --bring-back service/shop_db")
+    said = server.sh("nodeagent backup --restore-object service/shop_db")
     assert re.findall(r"^(\w+) shop_", said, re.MULTILINE) == ["config", "network", "service"]
-    server.sh("nodeagent backup --bring-back service/shop_web")
+    server.sh("nodeagent backup --restore-object service/shop_web")
     backups.wait_stack(site.machines.values(), "worker1")
     assert server.sh("docker stack ls --format '{{.Name}} {{.Services}}'") == "shop 2"
-    server.sh("nodeagent backup --bring-back network/own")
+    server.sh("nodeagent backup --restore-object network/own")
     assert "10.77.0.0/24" in server.sh("docker network inspect own")

@@ -42,4 +42,4 @@ def test_it_has_a_picture_taken_of_a_node_that_is_well(server: Machine) -> None:
     server.sh(f"rm -f {paths.SNAPSHOTS}")
     with cluster.shorter_waits([server], {"agent.baseline_timer.READY_S": 1}):
         wait_until(cluster.inside(server, str(paths.SNAPSHOTS)).exists, 120, "a picture")
-        backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen well")
+        backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen healthy")

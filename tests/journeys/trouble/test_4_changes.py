@@ -26,7 +26,7 @@ def test_the_change_is_named_and_taken_back(worker: Machine, name: str) -> None:
 def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
     server, worker = pair
     remember(worker)
-    assert f"{worker.name}: no changes since it was last seen well" in worker.sh(
+    assert f"{worker.name}: no changes since it was last seen healthy" in worker.sh(
         "nodeagent changes"
     )
     worker.sh("echo password=canary-4711 >/etc/apt/mine; echo canary-0815 >/etc/mine")

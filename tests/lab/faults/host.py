@@ -244,7 +244,7 @@ FAULTS = (
         "domain-not-routed",
         sh("resolvectl domain nodeagent0 ''"),
         "host.dns",
-        "was not told of consul",
+        "has no routing domain consul",
         sh("systemctl restart nodeagent-dns.service"),
     ),
     Fault(
@@ -265,7 +265,7 @@ FAULTS = (
         "route-forbidden",
         sh("ip route add unreachable 10.10.6.11/32"),
         "host.net.route",
-        "a route forbids the way to 10.10.6.11",
+        "a route rejects traffic to 10.10.6.11",
         sh("ip route del unreachable 10.10.6.11/32"),
         naive=("host.net.peers", "consul.members"),
         on="worker",

@@ -13,7 +13,7 @@ from nodeagent.agent import status, timeline
 from nodeagent.commands import timeline_report
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import Cycle, StepResult
-from nodeagent.diagnose.diagnose import Paint
+from nodeagent.diagnose.report import Paint
 from nodeagent.machine.protocols import Files
 from tests.unit.clusters.garbling import TEXTS, with_wrong_place
 from tests.unit.fakes import Machine

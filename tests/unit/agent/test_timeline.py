@@ -21,7 +21,7 @@ from nodeagent.agent.timeline import MAX_BOOTS, MAX_MESSAGE_LENGTH, MAX_PHASES, 
 from nodeagent.cli import main
 from nodeagent.commands.timeline_report import svg, text
 from nodeagent.converge.cycle import Cycle, StepResult, run_cycle
-from nodeagent.diagnose.diagnose import Paint
+from nodeagent.diagnose.report import Paint
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.model import Entry

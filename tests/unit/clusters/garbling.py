@@ -11,8 +11,9 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+from nodeagent.machine.host_wrappers import cached_consul
 from nodeagent.machine.model import Entries, Entry
-from nodeagent.machine.protocols import Host, cached_consul
+from nodeagent.machine.protocols import Host
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records.kv_keys import Keys
 from tests.unit.fakes import World, is_allowed

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.converge.cycle import run_cycle
+from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.features.drain import drain_client, rebalance
 from nodeagent.features.drain.on_shutdown import AT_SHUTDOWN, ShutdownDrain
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
@@ -254,7 +254,7 @@ def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
     machine.systemd.executed.clear()
     for _ in range(3):
         machine.systemd.units[AT_SHUTDOWN.unit] = Unit("loaded", "active")
-        farewell.follow(machine.spec)
+        farewell.follow(machine.spec, Cycle(()))
     [command] = machine.systemd.executed
     assert f"--unit={AT_SHUTDOWN.unit}" in command
     assert "$" not in str(command), "a daemon-reload would double it"
@@ -266,9 +266,11 @@ def test_a_providers_notice_drains_the_node_until_it_is_taken_back() -> None:
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     notices = map(TerminationNotice, ["", "terminate", "terminate", ""])
     farewell = ShutdownDrain(shop["worker21"].host, notices.__next__)
-    farewell.follow(shop["worker21"].spec)
+    farewell.follow(shop["worker21"].spec, Cycle(()))
     assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
-    farewell.follow(shop["worker21"].spec)  # the unit is not there: somebody has stopped it
+    farewell.follow(
+        shop["worker21"].spec, Cycle(())
+    )  # the unit is not there: somebody has stopped it
     assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
     availabilities = []
     for _ in range(4):

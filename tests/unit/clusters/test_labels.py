@@ -95,8 +95,8 @@ def test_a_label_can_be_the_machines_region() -> None:
     [
         ("{gpu: true}", "put the value of gpu in quotes"),
         ("{zone: 'metadata:zone'}", "did you mean metadata:region?"),
-        ("{nodeagent.drain: x}", "is no name for a label"),
-        ("{disk: two words}", "is no value for disk"),
+        ("{nodeagent.drain: x}", "is not a valid label name"),
+        ("{disk: two words}", "is not a valid value for disk"),
         ("[disk=ssd]", "such as disk: ssd"),
     ],
 )

@@ -140,7 +140,8 @@ def test_an_engine_that_has_containers_beside_its_data_is_left_to_its_owner() ->
     sentence = cycle(worker).message
     assert sentence == (
         "blocked at identity: the Engine has started before the disk with its data was mounted, "
-        "and has made containers beside that: db; once nobody needs what is in them: systemctl "
+        "and has made containers outside that disk: db; once nobody needs what is in them: "
+        "systemctl "
         "restart docker.service"
     )
     assert worker.systemd.restarts == restarts

@@ -33,7 +33,13 @@ from tests.unit.fakes import Machine, World
 # A call is written as its protocol and its method; calls of systemd have the unit, too.
 
 #: Each of these calls starts a program.
-PROGRAMS = ("systemd.unit", "systemd.look", "systemd.mounts", "network.rules", "resolver.routed")
+PROGRAMS = (
+    "systemd.unit",
+    "systemd.show_units",
+    "systemd.mounts",
+    "network.rules",
+    "resolver.routing_domains",
+)
 #: So are these costly: engine.info is two requests, and an Engine may take long to answer.
 COSTLY = (*PROGRAMS, "engine.info", "consul.")
 

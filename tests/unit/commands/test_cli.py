@@ -270,7 +270,7 @@ def test_run_notifies_systemd_that_the_spec_is_wrong(machine: Machine, spec: Pat
 def test_a_second_concurrent_run_is_refused(machine: Machine, spec: Path, capfd: Out) -> None:
     machine.files.held.add(paths.ALIVE)
     assert main(["run", "--spec", str(spec)]) == Exit.WAITING
-    assert "could not run beside another nodeagent" in capfd.readouterr().err
+    assert "could not run alongside another nodeagent" in capfd.readouterr().err
 
 
 def test_apply_until_ready_is_0(machine: Machine, spec: Path, capfd: Out) -> None:

@@ -40,7 +40,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.cli import main
 
-paths.STATUS, paths.ALIVE = map(Path, sys.argv[1:])
+paths.STATUS, paths.AGENT_LOCK = map(Path, sys.argv[1:])
 sys.exit(main(["status", "--watch"]))
 """
 

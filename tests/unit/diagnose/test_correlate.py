@@ -102,7 +102,7 @@ def test_a_file_that_a_unit_read_only_at_its_next_start() -> None:
     facts = down | changed(OVER_TLS, file, earlier=True)
     facts["changes"]["since"] = changed(OTHER_PORT)["changes"]["since"]
     finding = first(facts)
-    assert "--take-back /etc/containerd/config.toml && systemctl restart" in finding.fix[0]
+    assert "--revert /etc/containerd/config.toml && systemctl restart" in finding.fix[0]
 
 
 def test_a_change_that_only_can_have_ended_a_daemon_is_reported_and_not_reverted() -> None:
@@ -116,7 +116,7 @@ def test_all_that_a_finding_names_is_reverted_and_files_first() -> None:
     before = Item("644 0:0 0a", more="/dev/a / ext4\n/dev/b /srv ext4\n")
     fstab = Difference("file", "/etc/fstab", before, Item("644 0:0 0b", more="/dev/a / ext4\n"))
     fix = first({"try.disks": failed("mount /srv", "none")} | changed(gone, fstab)).fix
-    assert fix[0].endswith("--take-back /etc/fstab")
+    assert fix[0].endswith("--revert /etc/fstab")
     assert fix[1] == "mountpoint -q /srv || mount /srv"
 
 

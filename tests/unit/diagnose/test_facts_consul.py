@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.facts import Context, Source, consul_cluster, swarm
 from nodeagent.diagnose.facts import consul as consul_facts
 from nodeagent.errors import HostError
@@ -43,7 +43,7 @@ def ok(body: Any) -> Answer:
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.check}-{case.name}")
 def test_no_check_stumbles_over_the_state_of_another(case: Case) -> None:
-    for result in diagnose.diagnose(facts_of(case)).results:
+    for result in run_checks.diagnose(facts_of(case)).results:
         assert result.finding is None or "this check crashed" not in result.finding.cause
 
 

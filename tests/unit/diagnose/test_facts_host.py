@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose
+from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.checks.firewall_trace import Packet, dropped, parsed
 from nodeagent.diagnose.facts import Context, Source
 from nodeagent.diagnose.facts import host as host_facts
@@ -279,7 +279,7 @@ def test_a_time_service_is_known_by_its_port() -> None:
         **{"clock": {"is_synced": False, "uptime_s": 5000.0}, "units": {}},
         **{"host.kernel": {"is_container": False}, "net.ports": []},
     }
-    [check] = diagnose.named("host.clock.sync")
+    [check] = run_checks.find_checks("host.clock.sync")
     assert list(check.judge(Facts(facts, {})))
     facts["net.ports"] = read("net.ports", FakeProbes(listening_ports=[listener]))
     assert not list(check.judge(Facts(facts, {})))

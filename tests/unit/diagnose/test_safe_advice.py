@@ -71,7 +71,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"IDS=|docker stop \$IDS", "started again at the end"),
     (r"docker (unpause|service scale --detach) ", "lets run what ran"),
     (r"nodeagent consul maint -disable", "Consul answers with the node again"),
-    (r"nodeagent changes --since @\d+ --take-back ", "keeps a copy; the second time, nothing"),
+    (r"nodeagent changes --since @\d+ --revert ", "keeps a copy; the second time, nothing"),
     (r"iptables -t \w+ -D ", "removes the one rule that is named, which is in the evidence"),
     (r"docker network create ", "adds a network"),
     (r"docker image prune", "images that nothing names; it asks first"),

@@ -13,10 +13,11 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent import artifact_server
+from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.file_server import FileServer
 from nodeagent.steps.node.identity import Record
-from tests.unit.fakes import FakeFiles
+from tests.unit.fakes import FakeFiles, make_spec
 
 DATA = b"a program " * 100_000
 DIGEST = hashlib.sha256(DATA).hexdigest()
@@ -91,11 +92,11 @@ def test_servers_alone_give_files(role: str, address: str) -> None:
     record = Record("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
     share = artifact_server.ArtifactServer(files, Listens)
-    share.settle()
+    share.after_round(make_spec(), Cycle(()))
     assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
     if isinstance(share.server, Listens):
         files.write(paths.IDENTITY, replace(record, role="worker").dump(), 0o600)
-        share.settle()
+        share.after_round(make_spec(), Cycle(()))
         assert share.server.addresses == [address, ""]
 
 
@@ -104,5 +105,5 @@ def test_without_an_identity_nobody_does(text: str | None) -> None:
     share = artifact_server.ArtifactServer(
         FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
     )
-    share.settle()
+    share.after_round(make_spec(), Cycle(()))
     assert share.server is None

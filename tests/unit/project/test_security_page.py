@@ -26,7 +26,7 @@ def every_key() -> Iterator[str]:
     """Each key of the cluster's record, for the node if it is one for nodes."""
     keys = kv_keys.Keys(SPEC.key_prefix)
     for name, member in inspect.getmembers(kv_keys.Keys):
-        if name.startswith("_") or name in ("prefix", "readable", "releases", "of_node"):
+        if name.startswith("_") or name in ("prefix", "readable", "releases", "node_prefix"):
             continue
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
     yield from vars(swarm_record.Keys.of(SPEC)).values()

@@ -162,7 +162,7 @@ class FakeFiles:
 
     def enter(self, root: Path) -> None:
         if not self._is_directory(root):
-            raise HostError("look into", root, "No such file or directory")
+            raise HostError("chroot into", root, "No such file or directory")
         inside = [path for path in self.texts if root in path.parents]
         self.texts = {Path("/", path.relative_to(root)): self.texts[path] for path in inside}
 

@@ -128,7 +128,7 @@ class FakeMetadata:
         self.answer: Droplet | None = None
         self.asked = 0
 
-    def ask(self) -> Droplet:
+    def query(self) -> Droplet:
         self.asked += 1
         if self.answer is None:
             raise HostError("ask", "the metadata service", "timed out")

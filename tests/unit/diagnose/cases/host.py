@@ -592,11 +592,11 @@ CASES = (
     Case(
         "not-routed",
         "host.dns",
-        "was not told of consul",
+        "has no routing domain consul",
         paused_at(
             "dns",
             "due",
-            "restart nodeagent-dns.service: systemd-resolved.service was not told of consul",
+            "restart nodeagent-dns.service: systemd-resolved.service has no routing domain consul",
             subject=str(paths.UNITS / paths.DNS_UNIT),
         ),
     ),

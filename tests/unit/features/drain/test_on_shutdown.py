@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from nodeagent import paths
+from nodeagent.converge.cycle import Cycle
 from nodeagent.features.drain.drain_client import Drainer
 from nodeagent.features.drain.on_shutdown import ShutdownDrain
 from nodeagent.machine.termination_notice import TerminationNotice
@@ -26,7 +27,7 @@ class Worker:
 
     def start_agent(self) -> ShutdownDrain:
         shutdown_drain = ShutdownDrain(self.machine.host, lambda: self.notice)
-        shutdown_drain.follow(self.spec)
+        shutdown_drain.follow(self.spec, Cycle(()))
         return shutdown_drain
 
 

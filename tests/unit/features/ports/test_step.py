@@ -80,9 +80,9 @@ def test_ports_as_people_write_them() -> None:
 @pytest.mark.parametrize(
     ("section", "message"),
     [
-        ({"public": ["http"]}, "'http' is no port"),
-        ({"public": ["80:8080"]}, "is no port"),
-        ({"public": [True]}, "true is no port"),
+        ({"public": ["http"]}, "'http' is not a port"),
+        ({"public": ["80:8080"]}, "is not a port"),
+        ({"public": [True]}, "true is not a port"),
         ({"public": [70000]}, "70000 is not within 1-65535"),
         ({"public": ["90-80"]}, "the lower one first"),
         ({"public": [], "networks": ["1::2::3"]}, "is not a network"),

@@ -268,13 +268,13 @@ def test_an_engine_that_is_stopped_is_not_asked(
         asked.append(call)
         return ()
 
-    for call in ("swarm_published", "swarm_nodes"):
+    for call in ("swarm_ingress_services", "swarm_nodes"):
         monkeypatch.setattr(server.host.engine, call, partial(ask, call))
     made = publisher(server)
     assert [made.publish_all(), made.publish_all()] == [True, False], (
         "the nodes are not asked again at once"
     )
-    assert asked == ["swarm_published", "swarm_nodes", "swarm_published"]
+    assert asked == ["swarm_ingress_services", "swarm_nodes", "swarm_ingress_services"]
     server.host.systemd.stop(paths.ENGINE_UNIT)
     made.publish_all()
     assert len(asked) == 3

@@ -399,8 +399,10 @@ def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> No
     assert drained(world) == set()
     server = world.machines["server11"]
     text = " ".join(update_list.text(update_list.read(server.spec, server.host), 80).split())
-    assert "once that is mended: sudo nodeagent update --now" in text
-    assert "No space left on device" in update_list.read(server.spec, server.host)["stopped"]
+    assert "once that is fixed: sudo nodeagent update --now" in text
+    assert (
+        "No space left on device" in update_list.read(server.spec, server.host).as_json()["stopped"]
+    )
     failed = slot(world)
     request_updates(world.machines["worker22"])  # it cannot speak for worker21
     for _ in rounds(world, 10):

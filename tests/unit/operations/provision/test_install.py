@@ -106,11 +106,11 @@ class Node:
         assert self.files.exists(paths.UNITS / name), "enabled before it was there"
         self.files.link(install.BOOT_UNIT_LINKS[name], paths.UNITS / name)
 
-    def reload(self) -> None:
+    def daemon_reload(self) -> None:
         self.booted()
         self.reloads += 1
 
-    def start_soon(self, name: str) -> None:
+    def restart_no_block(self, name: str) -> None:
         self.booted()
         assert name == paths.AGENT_UNIT
         self.starts += 1

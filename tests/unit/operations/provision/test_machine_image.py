@@ -316,7 +316,7 @@ def test_of_a_sealed_machine_there_is_nothing_to_say(machine: Machine, capfd: Ou
 @pytest.mark.usefixtures("machine")
 def test_a_missing_directory_is_no_clean_image(capfd: Out) -> None:
     assert main(["verify-image", "--root", "/none"]) == Exit.WAITING
-    assert "could not look into /none" in capfd.readouterr().err
+    assert "could not chroot into /none" in capfd.readouterr().err
 
 
 def test_a_directory_without_a_system_is_no_clean_image(machine: Machine, capfd: Out) -> None:

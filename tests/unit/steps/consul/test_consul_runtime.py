@@ -98,7 +98,7 @@ def test_consul_leaves_the_system_engine_with_the_next_boot() -> None:
         ("system_engine", "save_image"),
         ("images", "unpack_program"),
         ("systemd", "execute"),
-        ("systemd", "forget_at_boot"),
+        ("systemd", "disable_without_stop"),
     ],
 )
 @pytest.mark.parametrize("death", [full("agent"), "power"])

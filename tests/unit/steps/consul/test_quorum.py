@@ -296,11 +296,11 @@ class Refused:
     def members(self) -> tuple[Member, ...]:
         return (SELF, *self.others)
 
-    def knock(self, address: str) -> str:
+    def probe_gossip(self, address: str) -> str:
         self.asked.append(address)
         return "No installed keys could decrypt the message"
 
-    def greet(self, address: str, name: str) -> str:
+    def probe_tls(self, address: str, name: str) -> str:
         self.asked.append(f"{name} at {address}")
         return "its certificate is refused here: certificate has expired"
 
