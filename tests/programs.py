@@ -16,7 +16,7 @@ import pytest
 
 def missing(reason: str) -> NoReturn:
     """End the running test for lack of a program. `reason` says which, and how to get it."""
-    __tracebackhide__ = True  # pytest then names the place that needs the program
+    __tracebackhide__ = True  # pytest then names the line that needs the program
     if os.environ.get("NODEAGENT_GATE") == "1":
         pytest.fail(f"{reason} (with NODEAGENT_GATE=1, that is a failure)", pytrace=False)
     pytest.skip(reason)

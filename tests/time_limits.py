@@ -19,7 +19,7 @@ from tests.lab.host import Process
 
 LIMIT_S = 600
 LIMIT_IN_A_CAMPAIGN_S = 1800
-AGAIN_S = 30  # from one alarm to the next: what puts things back can hang in several places
+ALARM_INTERVAL_S = 30  # from one alarm to the next: the teardown can hang more than once
 
 _BEGAN = pytest.StashKey[float]()  # in clock ticks since boot, as `Process.start`
 
@@ -40,7 +40,7 @@ def _limit(item: pytest.Item) -> Generator[None, object, object]:
         pytest.fail(f"no end within {limit_s} s")
 
     signal.signal(signal.SIGALRM, end)
-    signal.setitimer(signal.ITIMER_REAL, limit_s, AGAIN_S)
+    signal.setitimer(signal.ITIMER_REAL, limit_s, ALARM_INTERVAL_S)
     try:
         return (yield)
     finally:
@@ -52,7 +52,7 @@ pytest_runtest_setup = pytest_runtest_call = pytest_runtest_teardown = _limit
 
 def begin_anew() -> None:
     """Give the running test its time again: for one that does as many rounds as it is asked."""
-    signal.setitimer(signal.ITIMER_REAL, LIMIT_IN_A_CAMPAIGN_S, AGAIN_S)
+    signal.setitimer(signal.ITIMER_REAL, LIMIT_IN_A_CAMPAIGN_S, ALARM_INTERVAL_S)
 
 
 def _end_programs(since: float) -> None:

@@ -50,7 +50,7 @@ wanted=$(printf '%s\n' "$programs" | sed -n "s/  $name\$//p")
 [ -n "$wanted" ] ||
     refuse "this release has no program for $(uname -m) (install its wheel with pip)"
 
-# Beside its place, so that one rename puts it there; and /tmp may not let programs run.
+# In the target directory, so that one rename installs it; and /tmp may not let programs run.
 bin=${NODEAGENT_BIN:-/usr/local/bin}
 bin=${bin%/}
 umask 022

@@ -21,7 +21,7 @@ SUBJECTS = {  # by layer
     "unit": "Whether systemd runs the node's services",
     "consul": "Consul on this node, then its cluster",
     "engine": "The Docker Engine: `daemon.json`, its data, its socket, what containers need of it",
-    "swarm": "This node's place in the Swarm, overlay networks, and backups",
+    "swarm": "This node's Swarm membership, overlay networks, and backups",
     "agent": "nodeagent itself",
     "use": "Whether what the node is for still works",
 }

@@ -1,4 +1,4 @@
-"""What a release's page needs beside the programs: install.sh, the notes, and all digests.
+"""What a release's page needs other than the programs: install.sh, the notes, and all digests.
 
 tools/build_release.py runs it: python -m tools.release_page DIRECTORY VERSION
 """

@@ -14,13 +14,13 @@ def picture(title: str, lines: list[str]) -> str:
     """Return an SVG of these lines; words of two letters that are marks get their colour."""
     width = max(80, *(len(line) for line in lines)) * COLUMN + 2 * MARGIN
     height = len(lines) * ROW + BAR + MARGIN
-    rows = []
+    text_elements = []
     for number, line in enumerate(lines):
         text = MARK.sub(
             lambda mark: f'<tspan fill="{COLOURS[mark[0]]}">{mark[0]}</tspan>', html.escape(line)
         )
         y = BAR + number * ROW + 14
-        rows.append(f'<text x="{MARGIN}" y="{y}" xml:space="preserve">{text}</text>')
+        text_elements.append(f'<text x="{MARGIN}" y="{y}" xml:space="preserve">{text}</text>')
     dots = "".join(
         f'<circle cx="{MARGIN + 4 + n * 18}" cy="17" r="5.5" fill="{colour}"/>'
         for n, colour in enumerate(("#ff5f57", "#febc2e", "#28c840"))
@@ -33,6 +33,6 @@ def picture(title: str, lines: list[str]) -> str:
         f'font-family="sans-serif">{html.escape(title)}</text>'
         '<g fill="#e6edf3" font-size="13.5" '
         'font-family="ui-monospace, DejaVu Sans Mono, Menlo, Consolas, monospace">'
-        + "\n".join(rows)
+        + "\n".join(text_elements)
         + "</g></svg>\n"
     )

@@ -23,9 +23,9 @@ BACKUPS_FILE = AGENTS_FILE.replace("nodeagent.prom", "backup.prom")
 FREE = 'node_filesystem_avail_bytes{fstype="ext4"}'
 
 
-def agents_series(story: str = "ready", days_valid: int = 30) -> dict[str, str]:
+def agents_series(scenario: str = "ready", days_valid: int = 30) -> dict[str, str]:
     """What the agent really writes, as series that stay the same for 200 minutes."""
-    text = metrics.render(ABOUT, status_after(STORIES[story]), {"consul": days_valid * DAY_S})
+    text = metrics.render(ABOUT, status_after(STORIES[scenario]), {"consul": days_valid * DAY_S})
     samples = [line.rpartition(" ") for line in text.splitlines() if not line.startswith("#")]
     return {name: f"{value}x200" for name, _, value in samples}
 
@@ -40,7 +40,7 @@ HEALTHY = {
 }
 #: An alert, and how its cause differs from `HEALTHY`.
 CAUSES = [
-    pytest.param(None, {}, id="all is well"),
+    pytest.param(None, {}, id="healthy"),
     pytest.param("NodeDown", {"up{}": "0x200", AGENTS_FILE: "_"}, id="a node is off"),
     pytest.param("NodeNotReady", agents_series("waiting"), id="a node waits"),
     pytest.param("AgentSilent", {AGENTS_FILE: "0x200"}, id="an agent has stopped"),

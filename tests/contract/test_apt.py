@@ -25,8 +25,8 @@ from tests.lab.host import run
 PACKAGE = "Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: x <x@example.com>\n"
 FILE = b"no package, but nobody installs it"
 CONFIG = """
-Dir "{place}";
-Dir::State::status "{place}/status";
+Dir "{apt_root}";
+Dir::State::status "{apt_root}/status";
 APT::Sandbox::User "root";
 """
 
@@ -37,21 +37,21 @@ def need_apt() -> None:
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def apt_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The directory in which apt has its files; the package `tool` is installed in version 1."""
     for path in ("etc/apt/apt.conf.d", "etc/apt/preferences.d", "var/lib/apt/lists/partial"):
         (tmp_path / path).mkdir(parents=True)
     (tmp_path / "var/cache/apt/archives/partial").mkdir(parents=True)
     installed = PACKAGE.format(name="tool", version=1)
     (tmp_path / "status").write_text(f"{installed}Status: install ok installed\n", "utf-8")
-    (tmp_path / "apt.conf").write_text(CONFIG.format(place=tmp_path), "utf-8")
+    (tmp_path / "apt.conf").write_text(CONFIG.format(apt_root=tmp_path), "utf-8")
     monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
     return tmp_path
 
 
-def publish(place: Path, label: str, version: str, more: str = "") -> None:
+def publish(apt_root: Path, label: str, version: str, more: str = "") -> None:
     """Have a source of this label, with `tool` in this version."""
-    source = place / label
+    source = apt_root / label
     source.mkdir()
     (source / "tool.deb").write_bytes(FILE)
     text = PACKAGE.format(name="tool", version=version) + (
@@ -64,25 +64,27 @@ def publish(place: Path, label: str, version: str, more: str = "") -> None:
         f"Origin: Debian\nLabel: {label}\nSuite: stable\nSHA256:\n {digest} {len(text)} Packages\n",
         "utf-8",
     )
-    with (place / "etc/apt/sources.list").open("a", encoding="utf-8") as sources:
+    with (apt_root / "etc/apt/sources.list").open("a", encoding="utf-8") as sources:
         sources.write(f"deb [trusted=yes] file:{source} ./\n")
 
 
-def test_an_update_from_the_sources_of_security(place: Path) -> None:
-    publish(place, "Debian-Security", "2")
+def test_an_update_from_the_sources_of_security(apt_root: Path) -> None:
+    publish(apt_root, "Debian-Security", "2")
     assert Apt(SystemClock()).upgrades() == (Upgrade("tool", "1", "2", is_security=True),)
 
 
-def test_a_point_release_hides_no_update_of_security(place: Path) -> None:
-    publish(place, "Debian-Security", "2")
-    publish(place, "Debian", "3")
+def test_a_point_release_hides_no_update_of_security(apt_root: Path) -> None:
+    publish(apt_root, "Debian-Security", "2")
+    publish(apt_root, "Debian", "3")
     assert Apt(SystemClock()).upgrades() == (Upgrade("tool", "1", "3", is_security=True),)
 
 
 @pytest.mark.parametrize("older", ["0", "1"])
-def test_what_was_mended_before_makes_no_update_one_of_security(place: Path, older: str) -> None:
-    publish(place, "Debian-Security", older)
-    publish(place, "Debian", "3")
+def test_an_earlier_security_fix_does_not_make_a_security_update(
+    apt_root: Path, older: str
+) -> None:
+    publish(apt_root, "Debian-Security", older)
+    publish(apt_root, "Debian", "3")
     assert Apt(SystemClock()).upgrades() == (Upgrade("tool", "1", "3", is_security=False),)
 
 
@@ -100,13 +102,13 @@ def sign(source: Path, keyring: Path, lifetime: str) -> None:
             keys.write(Path(home, "key").read_bytes())
 
 
-def test_an_index_whose_signature_has_expired(place: Path) -> None:
+def test_an_index_whose_signature_has_expired(apt_root: Path) -> None:
     """By itself apt-get only warns where it has an older index, and would find nothing new."""
     programs.need("gpg", package="gpg")  # apt only verifies, and cannot sign
     programs.need("gpg-agent", package="gpg-agent")
-    publish(place, "Debian-Security", "2")
-    source, keyring = place / "Debian-Security", place / "keys.gpg"
-    (place / "etc/apt/sources.list").write_text(f"deb [signed-by={keyring}] copy:{source} ./\n")
+    publish(apt_root, "Debian-Security", "2")
+    source, keyring = apt_root / "Debian-Security", apt_root / "keys.gpg"
+    (apt_root / "etc/apt/sources.list").write_text(f"deb [signed-by={keyring}] copy:{source} ./\n")
     sign(source, keyring, "never")
     os.utime(source / "InRelease", (1, 1))  # apt takes only a later file for another one
     apt = Apt(SystemClock())
@@ -117,11 +119,11 @@ def test_an_index_whose_signature_has_expired(place: Path) -> None:
 
 
 @pytest.mark.parametrize("needs", ["", "Depends: nothing-has-this\n"])
-def test_what_apt_keeps_back_is_told(place: Path, needs: str) -> None:
+def test_what_apt_keeps_back_is_told(apt_root: Path, needs: str) -> None:
     """On its owner's word, or for want of something that the newer version needs."""
-    publish(place, "Debian-Security", "2", needs)
+    publish(apt_root, "Debian-Security", "2", needs)
     if not needs:
-        status = place / "status"
+        status = apt_root / "status"
         held = status.read_text("utf-8").replace("install ok", "hold ok")
         status.write_text(held, "utf-8")
     apt = Apt(SystemClock())
@@ -129,10 +131,10 @@ def test_what_apt_keeps_back_is_told(place: Path, needs: str) -> None:
     assert apt.kept_back() == ("tool",)
 
 
-def test_unattended_upgrades_leaves_the_engines_packages_alone(place: Path) -> None:
+def test_unattended_upgrades_leaves_the_engines_packages_alone(apt_root: Path) -> None:
     """It takes its settings from apt, and matches names as Python does (its README)."""
     path, text = GUARDS[Path("/usr/bin/unattended-upgrade")]
-    (place / "etc/apt/apt.conf.d" / path.name).write_text(text, "utf-8")
+    (apt_root / "etc/apt/apt.conf.d" / path.name).write_text(text, "utf-8")
     printed = subprocess.run(["apt-config", "dump"], capture_output=True, text=True, check=True)
     settings = printed.stdout
     assert 'Unattended-Upgrade::Automatic-Reboot "false";' in settings
@@ -171,7 +173,7 @@ with open(sys.argv[1], "w") as lock:
 """
 
 
-class Patient(SystemClock):
+class ProcessWaitingClock(SystemClock):
     """Waits until another program has ended."""
 
     def __init__(self, other: subprocess.Popen[str]) -> None:
@@ -186,16 +188,16 @@ class Patient(SystemClock):
 
 
 @pytest.mark.parametrize("lock", ["var/lib/apt/lists/lock", "var/cache/apt/archives/lock"])
-def test_who_is_at_work_is_waited_for(place: Path, lock: str) -> None:
+def test_who_is_at_work_is_waited_for(apt_root: Path, lock: str) -> None:
     """Debian's apt-daily.service may have any of apt's locks at any time."""
-    publish(place, "Debian-Security", "2")
+    publish(apt_root, "Debian-Security", "2")
     upgrades = Apt(SystemClock()).upgrades()
-    command = [sys.executable, "-c", HOLD, str(place / lock)]
+    command = [sys.executable, "-c", HOLD, str(apt_root / lock)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "held\n"
-        apt = Apt(Patient(holder))
+        apt = Apt(ProcessWaitingClock(holder))
         assert apt.upgrades() == upgrades
         apt.fetch(upgrades)
         assert holder.poll() == 0

@@ -26,9 +26,9 @@ def test_damaged_databases_are_told_from_whole_ones(
     machine = machines[0]
     machine.sh("docker info >/dev/null")  # starts the Engine, which makes them
     original = Path(f"/proc/{machine.leader}/root/var/lib/{name}")
-    trouble = LocalProbes().database_trouble
-    assert trouble(str(original)) == ""
-    assert trouble(str(tmp_path / "absent")) == ""
+    database_error = LocalProbes().database_trouble
+    assert database_error(str(original)) == ""
+    assert database_error(str(tmp_path / "absent")) == ""
     copy = tmp_path / "copy.db"
     shutil.copyfile(original, copy)
     whole = copy.read_bytes()
@@ -39,4 +39,4 @@ def test_damaged_databases_are_told_from_whole_ones(
         (b"", "is empty"),
     ):
         copy.write_bytes(damaged)
-        assert words in trouble(str(copy))
+        assert words in database_error(str(copy))

@@ -20,5 +20,5 @@ def test_the_caddyfile_is_valid_and_formatted(tmp_path: Path) -> None:
         validated = run(caddy, "validate", "--config", CADDYFILE, env={"HOME": str(tmp_path)})
     log = [json.loads(line) for line in validated.stderr.splitlines()]
     warnings = [entry["msg"] for entry in log if entry["level"] != "info"]
-    # The site on port 80 is meant to be so: it passes the challenges on.
+    # The site on port 80 is intentional: it passes the challenges on.
     assert [text for text in warnings if "listening only on the HTTP port" not in text] == []

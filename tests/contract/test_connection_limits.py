@@ -57,11 +57,11 @@ def by_agent(url: str, path: Path, sha256: str) -> str:
 
 @pytest.mark.parametrize("fetch", [by_cloud_init, by_agent])
 @pytest.mark.parametrize(
-    ("count", "places", "asks"),
+    ("count", "address_count", "asks"),
     [
         pytest.param(16, 1, False, id="idle"),
         pytest.param(500, 1, False, id="many-idle"),
-        pytest.param(500, 500, False, id="idle-from-everywhere"),
+        pytest.param(500, 500, False, id="idle-from-many-addresses"),
         pytest.param(50, 1, True, id="never-reading"),
         pytest.param(100, 5, True, id="never-reading-from-five"),
     ],
@@ -73,20 +73,20 @@ def test_a_new_machine_gets_the_program_at_its_first_try(
     fetch: Callable[[str, Path, str], str],
     *,
     count: int,
-    places: int,
+    address_count: int,
     asks: bool,
 ) -> None:
     first = REQUEST % program.name.encode() if asks else b""
     with ExitStack() as hanging:
         for number in range(count):
-            address = addresses(places)[number % places]
+            address = addresses(address_count)[number % address_count]
             hanging.enter_context(connect(port, address, first))
         assert fetch(f"http://{HERE}:{port}/{program.name}", tmp_path / "got", program.name) == ""
 
 
 @pytest.fixture
 def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Less room and less patience, so that a test is soon over; a busy machine may stall."""
+    """Fewer clients and a shorter timeout, so that a test ends soon; a busy machine may stall."""
     monkeypatch.setattr(file_server, "MAX_AT_ONCE", 4)
     monkeypatch.setattr(file_server, "PATIENCE_S", 0.5)
     monkeypatch.setattr(connection_limits, "AHEAD_S", 60.0)
@@ -125,7 +125,7 @@ def download(port: int, address: str, name: str, tries: int = 1_000_000) -> tupl
 
 @pytest.mark.usefixtures("narrow", "port")
 def test_a_hundred_machines_that_boot_at_once_all_get_it(port: int, program: Path) -> None:
-    """Whoever has begun is left alone, though there are more of them than places."""
+    """Whoever has begun is left alone, though there are more of them than the limit."""
     with ThreadPoolExecutor(100) as machines:
         ways = [
             machines.submit(download, port, address, program.name) for address in addresses(100)

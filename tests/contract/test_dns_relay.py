@@ -41,7 +41,7 @@ def heard() -> list[bytes]:
 
 @pytest.fixture
 def consul(heard: list[bytes]) -> Iterator[tuple[str, int]]:
-    """Consul's place: by UDP and by TCP it answers each question in the same way."""
+    """A fake Consul's endpoint: by UDP and by TCP it answers each query in the same way."""
     datagrams, connections = bind_both(HERE)
     with datagrams, connections:
 
@@ -140,21 +140,21 @@ def test_a_taken_port_is_an_error_until_it_is_free(consul: tuple[str, int], port
 
 @pytest.mark.parametrize("by_tcp", [False, True], ids=["udp", "tcp"])
 @pytest.mark.parametrize(
-    ("count", "places"),
+    ("count", "address_count"),
     [
         pytest.param(100, 1, id="100-from-one"),
         pytest.param(500, 1, id="500-from-one"),
         pytest.param(500, 250, id="500-from-many"),
     ],
 )
-def test_questions_that_never_end_keep_nobody_waiting(
-    consul: tuple[str, int], port: int, *, count: int, places: int, by_tcp: bool
+def test_queries_that_never_end_keep_nobody_waiting(
+    consul: tuple[str, int], port: int, *, count: int, address_count: int, by_tcp: bool
 ) -> None:
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     with ExitStack() as hanging:
         for number in range(count):
-            address = addresses(places)[number % places]
+            address = addresses(address_count)[number % address_count]
             hanging.enter_context(connect(port, address, b"\0"))
         for _ in range(10):
             assert ask(port, by_tcp=by_tcp) == "10.10.0.21"

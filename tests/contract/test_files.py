@@ -169,7 +169,7 @@ def test_a_directory_can_be_there_before_anything_in_it(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("before", ["nothing", "a-file", "another-link", "a-dead-link"])
-def test_a_link_takes_the_place_of_what_was_there(rig: Rig, before: str) -> None:
+def test_a_link_replaces_what_was_there(rig: Rig, before: str) -> None:
     path, target, other = rig.top / "bin/it", rig.top / "target", rig.top / "other"
     rig.files.write(target, "target", None)
     rig.files.write(other, "other", None)
@@ -192,7 +192,7 @@ def test_a_link_takes_the_place_of_what_was_there(rig: Rig, before: str) -> None
     assert rig.files.exists(target), "only the link is gone"
 
 
-def test_a_link_takes_no_directorys_place(rig: Rig) -> None:
+def test_a_link_replaces_no_directory(rig: Rig) -> None:
     rig.files.write(rig.top / "bin/inside", "1", None)
     with pytest.raises(HostError, match=f"link {rig.top / 'bin'}: Is a directory"):
         rig.files.link(rig.top / "bin", rig.top / "target")
@@ -227,13 +227,13 @@ def test_what_is_compiled_stays_as_it_is(rig: Rig) -> None:
     assert {name: rig.files.read(rig.top / "from" / name) for name in texts} == texts
 
 
-def test_there_is_room_below_a_directory_that_is_not_there_yet(rig: Rig) -> None:
+def test_there_is_free_space_below_a_directory_that_is_not_there_yet(rig: Rig) -> None:
     assert rig.files.free_bytes(rig.top / "not/yet") > 1 << 20
 
 
 @pytest.mark.lab
 @needs_root
-def test_a_disk_that_is_full_has_no_room(tmp_path: Path) -> None:
+def test_a_disk_that_is_full_has_no_free_space(tmp_path: Path) -> None:
     run("mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", tmp_path)
     try:
         assert LOCAL.free_bytes(tmp_path / "not/yet") == 1 << 20
@@ -244,7 +244,7 @@ def test_a_disk_that_is_full_has_no_room(tmp_path: Path) -> None:
         run("umount", tmp_path)
 
 
-def test_a_directory_in_its_place_is_an_error(rig: Rig) -> None:
+def test_a_directory_at_its_path_is_an_error(rig: Rig) -> None:
     path = rig.top / "file"
     rig.files.write(path / "inside", "1", None)
     with pytest.raises(HostError, match=str(path)):
@@ -351,7 +351,7 @@ def test_a_leftover_of_a_killed_write_is_no_hindrance(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [tmp_path / "file"]
 
 
-def test_a_fifo_in_its_place_is_not_replaced(tmp_path: Path) -> None:
+def test_a_fifo_at_its_path_is_not_replaced(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "file")
     with pytest.raises(HostError, match="not a plain file"):
         LOCAL.write(tmp_path / "file", "new", None)
@@ -412,7 +412,7 @@ def test_a_private_directory_is_for_its_owner_alone(tmp_path: Path) -> None:
     assert (tmp_path / "deep/er").stat().st_mode & 0o777 == 0o755, "its owner's business"
 
 
-def test_a_link_is_one_and_leaves_nothing_beside_it(tmp_path: Path) -> None:
+def test_a_link_is_one_and_leaves_no_other_file(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/.it.nodeagent-new").symlink_to("/left/by/a/killed/run")
     LOCAL.link(tmp_path / "bin/it", tmp_path / "target")

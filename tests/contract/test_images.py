@@ -32,8 +32,8 @@ from tests.lab.lab import Machine
 from tests.lab.registry import ACCOUNT
 from tests.unit.fakes import World, make_spec
 
-PLACE = "127.0.0.1:5000"
-IMAGE = f"{PLACE}/hashicorp/consul:1"
+LOCAL_REGISTRY = "127.0.0.1:5000"
+IMAGE = f"{LOCAL_REGISTRY}/hashicorp/consul:1"
 ELSEWHERE = "10.9.9.9:5000"
 COPY = ("skopeo", "copy", "--quiet", "--dest-tls-verify=false", f"--dest-creds={ACCOUNT}")
 REAL = pytest.param("real", marks=[pytest.mark.lab, needs_root])
@@ -44,7 +44,7 @@ def ignore() -> None:
 
 
 @contextlib.contextmanager
-def served(directory: Path, place: str, **http: object) -> Iterator[None]:
+def served(directory: Path, endpoint: str, **http: object) -> Iterator[None]:
     """Be in a network with nothing but a registry, which lets in one account and has Consul."""
     # A new box has to fetch these three, and that network leads nowhere.
     host.prepare(packages={"skopeo": "/usr/bin/skopeo"})
@@ -53,7 +53,7 @@ def served(directory: Path, place: str, **http: object) -> Iterator[None]:
     config = {
         "version": 0.1,
         "storage": {"filesystem": {"rootdirectory": str(directory / "images")}},
-        "http": {"addr": place, **http},
+        "http": {"addr": endpoint, **http},
         "auth": registry.accounts(directory),
     }
     file = directory / "registry.json"
@@ -67,7 +67,7 @@ def served(directory: Path, place: str, **http: object) -> Iterator[None]:
                 return bool(run("ss", "-Hltn", "sport = 5000").stdout) or Waiting("no port")
 
             wait_until(listens, 20, "the registry")
-            run(*COPY, source, f"docker://{place}/hashicorp/consul:1", timeout_s=60)
+            run(*COPY, source, f"docker://{endpoint}/hashicorp/consul:1", timeout_s=60)
             yield
 
 
@@ -75,7 +75,7 @@ def served(directory: Path, place: str, **http: object) -> Iterator[None]:
 def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What `docker login` has written."""
     login = {"auth": base64.b64encode(ACCOUNT.encode()).decode()}
-    accounts = {"auths": {PLACE: login, ELSEWHERE: login}}
+    accounts = {"auths": {LOCAL_REGISTRY: login, ELSEWHERE: login}}
     (tmp_path / "config.json").write_text(json.dumps(accounts))
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
 
@@ -83,7 +83,7 @@ def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def real(tmp_path: Path, account: None) -> Iterator[Images]:
     """The adapter, in a network with nothing but a registry."""
-    with served(tmp_path, PLACE):
+    with served(tmp_path, LOCAL_REGISTRY):
         yield Images()
 
 
@@ -109,7 +109,7 @@ def test_an_image_is_pulled_and_its_program_taken_out(adapter: Protocol, tmp_pat
 
 
 def test_what_is_not_there_is_an_error(adapter: Protocol, tmp_path: Path) -> None:
-    missing = f"{PLACE}/hashicorp/nothing:1"
+    missing = f"{LOCAL_REGISTRY}/hashicorp/nothing:1"
     with pytest.raises(HostError, match="404"):
         adapter.pull(missing, tmp_path / "consul.tar", ignore)
     with pytest.raises(HostError, match="404"):
@@ -123,7 +123,9 @@ def test_what_is_not_there_is_an_error(adapter: Protocol, tmp_path: Path) -> Non
 @needs_root
 def test_one_name_can_stand_for_several_kinds_of_machines(real: Images) -> None:
     def ask(method: str, path: str, kind: str, body: bytes | None = None) -> bytes:
-        request = urllib.request.Request(f"http://{PLACE}/v2/hashicorp/consul/{path}", body)
+        request = urllib.request.Request(
+            f"http://{LOCAL_REGISTRY}/v2/hashicorp/consul/{path}", body
+        )
         request.method = method
         request.add_header("Authorization", f"Basic {base64.b64encode(ACCOUNT.encode()).decode()}")
         request.add_header("Accept" if body is None else "Content-Type", kind)
@@ -147,7 +149,7 @@ def test_one_name_can_stand_for_several_kinds_of_machines(real: Images) -> None:
     kind = "application/vnd.docker.distribution.manifest.list.v2+json"
     index = {"schemaVersion": 2, "mediaType": kind, "manifests": entries}
     ask("PUT", "manifests/all", kind, json.dumps(index).encode())
-    assert real.id(f"{PLACE}/hashicorp/consul:all") == real.id(IMAGE)
+    assert real.id(f"{LOCAL_REGISTRY}/hashicorp/consul:all") == real.id(IMAGE)
 
 
 @pytest.mark.lab
@@ -177,7 +179,7 @@ def test_an_account_that_a_credential_helper_keeps(
     real: Images, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, _, password = ACCOUNT.partition(":")
-    said = json.dumps({"ServerURL": PLACE, "Username": name, "Secret": password})
+    said = json.dumps({"ServerURL": LOCAL_REGISTRY, "Username": name, "Secret": password})
     helper = tmp_path / "docker-credential-lab"
     helper.write_text(f"#!/bin/sh\ncat >/dev/null; echo '{said}'\n")
     helper.chmod(0o755)
@@ -191,24 +193,24 @@ def test_an_account_that_a_credential_helper_keeps(
 def test_an_image_named_by_its_digest(real: Images, tmp_path: Path) -> None:
     inspect = ("skopeo", "inspect", "--tls-verify=false", f"--creds={ACCOUNT}", f"docker://{IMAGE}")
     digest = json.loads(run(*inspect).stdout)["Digest"]
-    assert pulls(real, f"{PLACE}/hashicorp/consul@{digest}", tmp_path)
+    assert pulls(real, f"{LOCAL_REGISTRY}/hashicorp/consul@{digest}", tmp_path)
 
 
 @pytest.mark.lab
 @needs_root
-@pytest.mark.parametrize("place", [PLACE, ELSEWHERE])
+@pytest.mark.parametrize("endpoint", [LOCAL_REGISTRY, ELSEWHERE])
 def test_a_registry_with_tls(
-    tmp_path: Path, account: None, monkeypatch: pytest.MonkeyPatch, place: str
+    tmp_path: Path, account: None, monkeypatch: pytest.MonkeyPatch, endpoint: str
 ) -> None:
     """On this machine no certificate is asked for, and elsewhere the machine's authorities count.
 
-    Those of certs.d come beside them, as for dockerd.
+    Those of certs.d count in addition, as for dockerd.
     """
     pki, now = LocalPki(), time.time()
     seed = pki.seed()
     authority = pki.authority(seed, now)
     others = Path(requests.utils.DEFAULT_CA_BUNDLE_PATH).read_text("utf-8")
-    keys = pki.issue(seed, authority, ("registry",), 1e6, now, (place.partition(":")[0],))
+    keys = pki.issue(seed, authority, ("registry",), 1e6, now, (endpoint.partition(":")[0],))
     for name, text in {"keys.pem": keys.reveal(), "trusted.pem": authority}.items():
         (tmp_path / name).write_text(text)
     (tmp_path / "certs.d" / ELSEWHERE).mkdir(parents=True)
@@ -216,8 +218,8 @@ def test_a_registry_with_tls(
     monkeypatch.setattr(image_registry, "CERTIFICATES", tmp_path / "certs.d")
     monkeypatch.setattr(image_registry, "CA_FILE", tmp_path / "trusted.pem")
     tls = {"certificate": str(tmp_path / "keys.pem"), "key": str(tmp_path / "keys.pem")}
-    with served(tmp_path, place, tls=tls):
-        assert pulls(Images(), f"{place}/hashicorp/consul:1", tmp_path)
+    with served(tmp_path, endpoint, tls=tls):
+        assert pulls(Images(), f"{endpoint}/hashicorp/consul:1", tmp_path)
 
 
 @pytest.mark.parametrize("packer", ["cat", "gzip", "zstd"])

@@ -59,11 +59,11 @@ def test_who_only_asks_from_a_port_is_no_listener(port: int) -> None:
         assert LocalNetwork().listeners(port) == ()
 
 
-def test_a_place_is_reached_as_long_as_somebody_listens_there() -> None:
+def test_an_endpoint_is_reachable_as_long_as_somebody_listens_there() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        place = f"127.0.0.1:{listener.getsockname()[1]}"
-        assert LocalNetwork().reaches(place)
-    assert not LocalNetwork().reaches(place)
+        endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
+        assert LocalNetwork().reaches(endpoint)
+    assert not LocalNetwork().reaches(endpoint)
 
 
 @pytest.mark.lab

@@ -52,7 +52,7 @@ def release(request: pytest.FixtureRequest, home: Path) -> Release:
 def test_every_module_imports(release: Release) -> None:
     script = Path(__file__).with_name("import_all.py")
     imported = set(release.run(script, SHIV_INTERPRETER="1").split())
-    expected = {"_cffi_backend", "yaml._yaml"}  # compiled for each Python apart
+    expected = {"_cffi_backend", "yaml._yaml"}  # compiled separately for each Python
     for file in (PROJECT / "nodeagent").rglob("[!_]*.py"):
         expected.add(".".join(file.relative_to(PROJECT).with_suffix("").parts))
     assert expected - imported == set()

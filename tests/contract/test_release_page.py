@@ -80,13 +80,13 @@ class Computer:
         )
 
     def refusal(self, line: str = "", **variables: str) -> str:
-        """Return the one sentence that it ends with, with nothing changed and nothing left."""
+        """Return the one message that it ends with, with nothing changed and nothing left."""
         said = self.type(line, **variables)
         assert (said.returncode, said.stdout) == (1, "")
-        [sentence] = said.stderr.splitlines()
+        [message] = said.stderr.splitlines()
         assert os.listdir(self.command.parent) == ["nodeagent"]
         assert self.command.read_text() == "earlier"
-        return sentence.removeprefix("nodeagent was not installed: ")
+        return message.removeprefix("nodeagent was not installed: ")
 
 
 @pytest.fixture

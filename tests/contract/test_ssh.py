@@ -382,7 +382,7 @@ def test_the_owner_hears_whom_he_trusts(owner: Owner) -> None:
         assert (second.stdout, second.stderr) == ("", first.stderr)
 
 
-def test_one_sentence_for_all_addresses_that_were_given_out_again(owner: Owner) -> None:
+def test_one_message_for_all_addresses_that_were_given_out_again(owner: Owner) -> None:
     known = owner.name_of(new_key(owner.home, "known"))
     owner.own_hosts.write_text(known + known.replace(HERE, "localhost"))
     with owner.machine(new_key(owner.home, "host"), f"ForceCommand echo '{json.dumps(STRANGER)}'"):

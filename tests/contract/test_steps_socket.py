@@ -14,12 +14,12 @@ from nodeagent.machine.adapters import steps_socket
 from nodeagent.machine.adapters.steps_socket import Tell
 from nodeagent.machine.model import JsonObject
 
-ROWS = [{"name": "kernel", "sentence": "größer"}, {"name": "dns", "sentence": "two\nlines"}]
+STEP_STATES = [{"name": "kernel", "sentence": "größer"}, {"name": "dns", "sentence": "two\nlines"}]
 
 
 def look(tell: Tell) -> None:
-    for row in ROWS:
-        tell(row)
+    for state in STEP_STATES:
+        tell(state)
 
 
 def test_all_steps_are_told_to_each_who_asks_and_to_root_alone(tmp_path: Path) -> None:
@@ -30,23 +30,23 @@ def test_all_steps_are_told_to_each_who_asks_and_to_root_alone(tmp_path: Path) -
     for _ in range(3):
         told: list[JsonObject] = []
         assert steps_socket.ask(path, told.append)
-        assert told == ROWS
+        assert told == STEP_STATES
 
 
 def test_whoever_meets_an_error_looks_for_himself(tmp_path: Path) -> None:
     errors = [HostError("ask", "Consul", "timeout")]
 
     def fail_once(tell: Tell) -> None:
-        tell(ROWS[0])
+        tell(STEP_STATES[0])
         if errors:
             raise errors.pop()
-        tell(ROWS[1])
+        tell(STEP_STATES[1])
 
     path = tmp_path / "steps.sock"
     steps_socket.serve(path, fail_once)
     told: list[JsonObject] = []
     assert not steps_socket.ask(path, told.append)
-    assert told == ROWS[:1]
+    assert told == STEP_STATES[:1]
     assert steps_socket.ask(path, told.append), "the next one is answered"
 
 
@@ -79,6 +79,6 @@ def test_an_agent_that_is_gone_stopped_or_busy_is_not_waited_for(tmp_path: Path)
     assert told == []
 
 
-def test_without_a_place_for_the_socket_there_is_an_error(tmp_path: Path) -> None:
+def test_without_a_directory_for_the_socket_there_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="listen at"):
         steps_socket.serve(tmp_path / "gone/steps.sock", look)

@@ -82,7 +82,7 @@ UNITS = Path(__file__).parents[2] / "systemd"
 
 
 def commands(key: str, unit: str = paths.METADATA_BLOCK_UNIT) -> list[list[str]]:
-    """What a unit runs, as systemd takes its lines apart (systemd.service(5))."""
+    """What a unit runs, as systemd splits its lines (systemd.service(5))."""
     text = (UNITS / unit).read_text("utf-8").replace("\\\n", " ")
     lines = re.findall(rf"^{key}=-?(.*)$", text, re.MULTILINE)
     return [shlex.split(line.replace("$$", "$")) for line in lines]
@@ -167,7 +167,7 @@ def test_the_guards_unit_fails_when_the_kernel_refuses() -> None:
         "to 169.254.169.254 lookup 100",
     ],
 )
-def test_a_rule_that_is_not_quite_the_guards_is_told_apart(words: str) -> None:
+def test_a_rule_that_is_not_quite_the_metadata_blocks_is_distinguished(words: str) -> None:
     with own_network():
         before = LocalNetwork().rules()
         run("ip", "rule", "add", "pref", "101", *words.split())

@@ -174,7 +174,7 @@ def test_a_unit_that_was_edited_has_its_new_command(
     machine, _ = machines
     name = "runs.service"
     traces = " ".join(map(str, mtime_cache.UNITS))
-    machine.sh(f"touch -d '1 minute ago' {traces}")  # or nothing would be remembered
+    machine.sh(f"touch -d '1 minute ago' {traces}")  # or nothing would be cached
     assert [word.text for word in rig.systemd.unit(name).command] == ["sleep", "infinity"]
     machine.write(f"/etc/systemd/system/{name}", RUNS.replace("infinity", "1h"))
     machine.sh("systemctl daemon-reload")
@@ -286,7 +286,9 @@ def test_a_watch_wakes_when_the_main_process(
 ) -> None:
     machine, _ = machines
     source = Path(__file__).parents[2] / "nodeagent"
-    adapters = tuple(f"adapters/{name}" for name in ("__init__", "program", "signs", "systemd"))
+    adapters = tuple(
+        f"adapters/{name}" for name in ("__init__", "subprocesses", "mtime_cache", "systemd")
+    )
     parts = (f"machine/{name}" for name in ("__init__", "model", *adapters))
     for part in ("__init__", "errors", "paths", *parts):
         machine.write(f"/root/contract/nodeagent/{part}.py", (source / f"{part}.py").read_text())
@@ -330,7 +332,7 @@ def test_notify_is_utf8_and_one_line_each(
 def test_what_is_told_is_cut_before_it_is_too_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the agent would end for it; part of a sentence can be another node's."""
+    """Else the agent would end for it; part of a message can be another node's."""
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as end:
         end.bind(str(tmp_path / "notify"))
@@ -383,9 +385,9 @@ def test_the_words_of_a_command_and_where_each_stands(
     options = tmp_path / "options"
     options.write_text('# a remark\nMORE="--two --three=4"\nEMPTY=\nFIVE=5\n')
     machine.write(str(options), options.read_text())
-    place = "/etc/systemd/system/words.service"
+    unit_file = "/etc/systemd/system/words.service"
     machine.write(
-        place,
+        unit_file,
         "[Service]\nEnvironment=ONE=1 FIVE=no\n"
         f"EnvironmentFile=-{options}\nEnvironmentFile=-/nowhere\n"
         "ExecStart=/bin/sh -c 'exec sleep infinity' --one=${ONE} "
@@ -397,8 +399,8 @@ def test_the_words_of_a_command_and_where_each_stands(
     words = {word.text: word.place for word in found.command}
     assert list(words)[-4:] == ["--one=1", "--two", "--three=4", "--five=51"]
     assert words["--two"] == words["--three=4"] == words["--five=51"] == str(options)
-    assert words["--one=1"] == words["/bin/sh"] == place
+    assert words["--one=1"] == words["/bin/sh"] == unit_file
     shown = machine.sh("systemctl show --value --property=ExecMainStartTimestampMonotonic words")
     assert abs(found.began_s - int(shown) / 1e6) < 1
     assert found.restarts == 0
-    machine.sh(f"systemctl stop words; rm {place}; systemctl daemon-reload")
+    machine.sh(f"systemctl stop words; rm {unit_file}; systemctl daemon-reload")

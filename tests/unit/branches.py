@@ -40,11 +40,11 @@ def killer(after: int) -> Apply:
     return apply
 
 
-def in_branches(story: Callable[[Branch], None]) -> int:
+def in_branches(scenario: Callable[[Branch], None]) -> int:
     """Run a test, and run it to its end again from each point where it calls `branch`.
 
     `branch(name)` returns twice: True in a copy of this process, in which the test can take another
-    turn, and False in this process, once the copy has come to its end. In a copy it returns False
+    path, and False in this process, once the copy has come to its end. In a copy it returns False
     from then on, without another copy.
 
     Return how many copies there were. If the test fails in one of them, raise an AssertionError
@@ -75,7 +75,7 @@ def in_branches(story: Callable[[Branch], None]) -> int:
 
     result = "ok"
     try:
-        story(branch)
+        scenario(branch)
     except BaseException:
         if result_pipe is None:
             raise
@@ -86,7 +86,7 @@ def in_branches(story: Callable[[Branch], None]) -> int:
     return branch_count
 
 
-def killed_at_each_change(story: Callable[[Apply], None], *, every: int = 1) -> int:
+def killed_at_each_change(scenario: Callable[[Apply], None], *, every: int = 1) -> int:
     """Run a test once without a kill, and once for each change, before which a program is killed.
 
     The test gives the program's changes to `apply`. After `Killed` it starts the program again and
@@ -104,7 +104,7 @@ def killed_at_each_change(story: Callable[[Apply], None], *, every: int = 1) -> 
             apply_change(change, host)
             change_count += 1
 
-        story(apply)
+        scenario(apply)
 
     in_branches(run_in_branches)
     return change_count

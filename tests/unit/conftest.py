@@ -1,4 +1,4 @@
-"""Fixtures for tests that run a command: its spec, its machine, and logging that is put back."""
+"""Fixtures for tests that run a command: its spec, its machine, and logging that is restored."""
 
 from __future__ import annotations
 

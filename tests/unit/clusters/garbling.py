@@ -1,6 +1,6 @@
 """What root on a worker can write where other nodes read it, and values that nobody expects there.
 
-Nothing here lists the places: they follow from the access policies that a cluster has made, and
+Nothing here lists the locations: they follow from the access policies that a cluster has made, and
 from the keys for which its nodes look.
 """
 
@@ -178,25 +178,25 @@ def with_wrong_field(text: str, number: int, wrong: str) -> str:
     except ValueError:
         return wrong
     wrong_name = list(fields)[number % len(fields)]
-    rows = []
+    members = []
     for name, value in fields.items():
-        rows.append(f"{json.dumps(name)}: {wrong if name == wrong_name else json.dumps(value)}")
-    return "{" + ", ".join(rows) + "}"
+        members.append(f"{json.dumps(name)}: {wrong if name == wrong_name else json.dumps(value)}")
+    return "{" + ", ".join(members) + "}"
 
 
 def with_wrong_place(text: str, wrong: Any) -> Iterator[str]:
-    """Yield JSON with another value in each of its places in turn, at any depth."""
+    """Yield JSON with another value at one position at a time, for all positions at any depth."""
     data = json.loads(text)
-    for place in _places(data):
+    for key_path in _key_paths(data):
         garbled = json.loads(text)
         holder = garbled
-        for key in place[:-1]:
+        for key in key_path[:-1]:
             holder = holder[key]
-        holder[place[-1]] = wrong
+        holder[key_path[-1]] = wrong
         yield json.dumps(garbled)
 
 
-def _places(value: Any, outer: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
+def _key_paths(value: Any, outer: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
     entries: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, dict):
         entries = value.items()
@@ -204,4 +204,4 @@ def _places(value: Any, outer: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]
         entries = enumerate(value)
     for key, inner in entries:
         yield (*outer, key)
-        yield from _places(inner, (*outer, key))
+        yield from _key_paths(inner, (*outer, key))

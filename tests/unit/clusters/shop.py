@@ -1,4 +1,4 @@
-"""A ready cluster in memory with services, whose agents and Swarm take turns."""
+"""A ready cluster in memory with services, whose agents and Swarm run one at a time."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Shop:
         self.orchestrator = self.swarm.orchestrator
         self.apply = apply
         self.old: set[str] = set()  # nodes whose release has none of these steps
-        self.sentences: dict[str, str] = {}  # the last one of each step on server11
+        self.messages: dict[str, str] = {}  # the last one of each step on server11
 
     def __getitem__(self, name: str) -> Machine:
         return self.world.machines[name]
@@ -49,10 +49,10 @@ class Shop:
         for name in names or self.world.machines:
             self[name].spec = replace(self[name].spec, **keys)
 
-    def create(self, name: str, *places: str, **fields: object) -> None:
-        self.orchestrator.create(name, [self.nodes[place].id for place in places], **fields)
+    def create(self, name: str, *nodes: str, **fields: object) -> None:
+        self.orchestrator.create(name, [self.nodes[node].id for node in nodes], **fields)
 
-    def places(self, service: str) -> list[str]:
+    def task_nodes(self, service: str) -> list[str]:
         names = {node.id: name for name, node in self.nodes.items()}
         return sorted(names[id_] for id_ in self.orchestrator.running(service))
 
@@ -78,7 +78,7 @@ class Shop:
                 assert "bug" not in str(said), said
                 assert "still something" not in str(said), said
                 if machine.name == "server11":
-                    self.sentences = said
+                    self.messages = said
         self.orchestrator.tick(list(self.nodes.values()))
 
     def rounds(self, count: int = 12, seconds: float = 1) -> None:
@@ -90,7 +90,7 @@ class Shop:
             if condition():
                 return
             self.round(seconds)
-        raise AssertionError(self.sentences)
+        raise AssertionError(self.messages)
 
     def drainer(self, name: str) -> Drainer:
         """What speaks for a node; the cluster makes a round whenever it waits."""
@@ -101,7 +101,7 @@ class Shop:
         drainer = self.drainer(name)
         return drainer.follow(drainer.ask(ASKED, within_s, is_forced=is_forced), lambda _: None)
 
-    def bring_back(self, name: str) -> None:
+    def undrain(self, name: str) -> None:
         drainer = self.drainer(name)
         drainer.take_back()
         assert drainer.wait_until_back()

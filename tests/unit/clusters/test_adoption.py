@@ -57,14 +57,14 @@ def owners(world: World) -> object:
 
 @pytest.mark.parametrize("name", [full("server11"), "worker21"])
 def test_whenever_an_agent_is_killed_the_swarm_stays_as_it_is(name: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = by_hand()
         before = owners(world)
         converge_after_a_kill(world, world.machines[name], apply, "agent")
         converge(world)
         assert owners(world) == before
 
-    assert killed_at_each_change(story) > 8
+    assert killed_at_each_change(scenario) > 8
 
 
 def test_it_is_recorded_again_when_consul_has_lost_its_data() -> None:
@@ -134,8 +134,8 @@ def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
     world = by_hand()
     converge(world)
     machine = world.machines[name]
-    sentences = {result.name: result.message for result in cycle(machine).results}
-    assert sentences["engine"].endswith("as found; later: dns, log-driver, log-opts")
+    messages = {result.name: result.message for result in cycle(machine).results}
+    assert messages["engine"].endswith("as found; later: dns, log-driver, log-opts")
     nodes = world.machines["server11"].engine.swarm_nodes()
     assert switch(world, name, is_as_found=False) == ["drain"]
     assert dns.ADDRESS in (machine.engine.runs_with or "")

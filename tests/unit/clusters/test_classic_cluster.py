@@ -105,13 +105,13 @@ def test_one_restart_and_the_store_by_a_reload() -> None:
 @pytest.mark.parametrize("death", ["agent", "power"])
 @pytest.mark.full
 def test_killed_after_every_change_the_next_run_goes_on(name: str, death: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = classic_cluster(workers=1)
         converge_after_a_kill(world, world.machines[name], apply, death, MAX_ROUNDS)
         converge_classic(world)
         assert_one_classic_swarm(world)
 
-    changes = killed_at_each_change(story)
+    changes = killed_at_each_change(scenario)
     assert changes > 40, "the run has become so short that this test says nothing"
 
 

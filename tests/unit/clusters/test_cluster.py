@@ -81,7 +81,7 @@ def test_a_swarm_that_the_servers_were_moved_to_by_hand_is_taken_over() -> None:
 
 
 def test_a_swarm_by_hand_is_taken_over_whoever_is_killed_whenever() -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = ready_cluster(workers=0)
         by_hand = replace_swarm_by_hand(world)
         converge_after_a_kill(world, world.machines["server11"], apply, "power")
@@ -89,7 +89,7 @@ def test_a_swarm_by_hand_is_taken_over_whoever_is_killed_whenever() -> None:
         assert_one_swarm(world)
         assert world.swarms[by_hand].services == 3
 
-    assert killed_at_each_change(story) > 0
+    assert killed_at_each_change(scenario) > 0
 
 
 def test_a_second_apply_is_an_empty_plan() -> None:
@@ -105,19 +105,19 @@ def test_a_second_apply_is_an_empty_plan() -> None:
 @pytest.mark.parametrize("name", ["server11", full("server12"), full("worker21")])
 @pytest.mark.parametrize("death", ["agent", full("power")])
 def test_killed_after_every_change_the_next_run_goes_on(name: str, death: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = cluster()
         converge_after_a_kill(world, world.machines[name], apply, death)
         converge(world)
         assert_one_swarm(world)
         assert sum(machine.engine.joins for machine in world.machines.values()) == 3
 
-    changes = killed_at_each_change(story)
+    changes = killed_at_each_change(scenario)
     assert changes > 8, "the run has become so short that this test says nothing"
 
 
 def test_initialiser_dead_for_good_is_superseded_at_every_change() -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world = cluster()
         victim, *other_machines = world.machines.values()
         with contextlib.suppress(Killed):
@@ -142,7 +142,7 @@ def test_initialiser_dead_for_good_is_superseded_at_every_change() -> None:
         converge(world)
         assert_one_swarm(world)
 
-    assert killed_at_each_change(story) > 8
+    assert killed_at_each_change(scenario) > 8
 
 
 def let_others_go_first(other_machines: list[Machine], branch: Branch) -> Apply:
@@ -168,7 +168,7 @@ def let_others_go_first(other_machines: list[Machine], branch: Branch) -> Apply:
 def test_everybody_runs_between_any_two_changes_of_a_server() -> None:
     """The others run whole cycles after a server has looked and before it acts."""
 
-    def story(branch: Branch) -> None:
+    def scenario(branch: Branch) -> None:
         world = cluster(workers=1)
         slow, *other_machines = world.machines.values()
         apply = let_others_go_first(other_machines, branch)
@@ -179,7 +179,7 @@ def test_everybody_runs_between_any_two_changes_of_a_server() -> None:
         converge(world)
         assert_one_swarm(world)
 
-    assert in_branches(story) > 8
+    assert in_branches(scenario) > 8
 
 
 def test_a_session_that_ends_between_look_and_init_leaves_one_swarm() -> None:

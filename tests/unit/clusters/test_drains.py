@@ -35,7 +35,7 @@ def test_a_node_gets_the_availability_that_it_had(had: str) -> None:
     shop = Shop()
     shop["server11"].engine.swarm_change(shop.nodes["worker21"].id, availability=had)
     assert shop.drain("worker21").state == "done"
-    shop.bring_back("worker21")
+    shop.undrain("worker21")
     assert shop.nodes["worker21"].availability == had
 
 
@@ -53,7 +53,7 @@ def test_nodes_that_go_together_do_not_get_each_others_tasks() -> None:
     for name in ("worker21", "worker22"):
         shop.drainer(name).ask(drain_records.ASKED, 300, is_forced=False)
     shop.rounds()
-    assert not {"worker21", "worker22"} & {*shop.places("web")}
+    assert not {"worker21", "worker22"} & {*shop.task_nodes("web")}
     assert (shop.orchestrator.starts["web"], shop.orchestrator.fewest["web"]) == (2, 2)
 
 
@@ -141,8 +141,8 @@ def test_a_machine_that_goes_down_is_drained_unless_it_comes_back_to_its_data(
     shop["worker21"].boot()
     shop["worker21"].files.write(paths.BOOT_ID, "another", None)
     shop.rounds(4)
-    assert shop.places("web") != ["worker21"]
-    assert (shop.places("db") == ["worker21"]) == stays
+    assert shop.task_nodes("web") != ["worker21"]
+    assert (shop.task_nodes("db") == ["worker21"]) == stays
     assert shop.orchestrator.fewest["web"] == 1
     assert_untouched(shop, "worker21")
     assert not shop["worker21"].files.exists(paths.DRAINED_AT_SHUTDOWN)
@@ -154,7 +154,7 @@ def test_the_only_usable_node_is_not_drained_for_a_reboot() -> None:
     for name in shop.nodes.keys() - {"worker21"}:
         shop["server11"].engine.swarm_change(shop.nodes[name].id, availability="drain")
     go_down(shop, "worker21", "reboot")
-    assert (shop.nodes["worker21"].availability, shop.places("web")) == ("active", ["worker21"])
+    assert (shop.nodes["worker21"].availability, shop.task_nodes("web")) == ("active", ["worker21"])
     assert not shop.orchestrator.updates
 
 
@@ -164,7 +164,7 @@ def test_a_node_with_a_standalone_container_on_an_overlay_network_is_active_at_i
     shop.orchestrator.attached_nodes.add(shop.nodes["worker21"].id)
     go_down(shop, "worker21", "reboot")
     assert shop.nodes["worker21"].availability == "active"
-    assert shop.places("web") != ["worker21"]
+    assert shop.task_nodes("web") != ["worker21"]
 
 
 def test_a_machine_that_is_down_has_its_availability_back() -> None:
@@ -175,7 +175,7 @@ def test_a_machine_that_is_down_has_its_availability_back() -> None:
     assert_untouched(shop, "worker21")
 
 
-def test_a_drain_that_the_owner_asked_for_outlasts_a_reboot() -> None:
+def test_a_drain_that_the_owner_asked_for_survives_a_reboot() -> None:
     shop = Shop()
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     shop.drainer("worker21").ask(drain_records.ASKED, 300, is_forced=False)
@@ -214,7 +214,7 @@ def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
         ("permanent", "shutdown", None),
     ],
 )
-def test_the_place_of_a_disposable_machine_is_given_up(
+def test_a_disposable_machine_is_removed_from_the_cluster(
     machine: str, why: str, after_s: int | None
 ) -> None:
     shop = Shop()
@@ -232,7 +232,9 @@ def test_the_place_of_a_disposable_machine_is_given_up(
 
 
 @pytest.mark.parametrize("has_services", [False, True])
-def test_a_removed_machine_that_gossip_brings_back_is_removed_again(*, has_services: bool) -> None:
+def test_a_removed_machine_that_reappears_through_gossip_is_removed_again(
+    *, has_services: bool
+) -> None:
     """With services it would be an agent of the owner's, which Consul keeps for three days."""
     shop = Shop()
     shop.configure(machine="disposable")
@@ -250,31 +252,31 @@ def test_a_removed_machine_that_gossip_brings_back_is_removed_again(*, has_servi
 def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
     """systemd restarts that unit with the agent, so it keeps the script of the former release."""
     machine = Shop()["worker21"]
-    farewell = ShutdownDrain(machine.host, lambda: None)
+    shutdown_drain = ShutdownDrain(machine.host, lambda: None)
     machine.systemd.executed.clear()
     for _ in range(3):
         machine.systemd.units[AT_SHUTDOWN.unit] = Unit("loaded", "active")
-        farewell.follow(machine.spec, Cycle(()))
+        shutdown_drain.follow(machine.spec, Cycle(()))
     [command] = machine.systemd.executed
     assert f"--unit={AT_SHUTDOWN.unit}" in command
     assert "$" not in str(command), "a daemon-reload would double it"
 
 
-def test_a_providers_notice_drains_the_node_until_it_is_taken_back() -> None:
+def test_a_termination_notice_drains_the_node_until_it_is_withdrawn() -> None:
     shop = Shop()
     shop.configure(machine="disposable")
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     notices = map(TerminationNotice, ["", "terminate", "terminate", ""])
-    farewell = ShutdownDrain(shop["worker21"].host, notices.__next__)
-    farewell.follow(shop["worker21"].spec, Cycle(()))
+    shutdown_drain = ShutdownDrain(shop["worker21"].host, notices.__next__)
+    shutdown_drain.follow(shop["worker21"].spec, Cycle(()))
     assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
-    farewell.follow(
+    shutdown_drain.follow(
         shop["worker21"].spec, Cycle(())
     )  # the unit is not there: somebody has stopped it
     assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
     availabilities = []
     for _ in range(4):
-        assert farewell.look()
+        assert shutdown_drain.look()
         shop.rounds(6)
         availabilities.append(shop.nodes["worker21"].availability)
     assert availabilities == ["active", "drain", "drain", "active"]
@@ -322,12 +324,12 @@ def test_tasks_are_spread_one_service_at_a_time_and_only_if_the_spec_wants_it() 
 
     def is_spread() -> bool:
         assert len(shop.orchestrator.updaters) <= 1
-        return shop.sentences["drain"] == "tasks are spread"
+        return shop.messages["drain"] == "tasks are spread"
 
     shop.until(is_spread, seconds=5)
     loads = [len(shop.orchestrator.on_node(node.id)) for node in shop.nodes.values()]
     assert sorted(loads) == [2, 2, 2, 2, 3]
-    assert len(set(shop.places("web"))) >= 4
+    assert len(set(shop.task_nodes("web"))) >= 4
     assert shop.orchestrator.fewest == {"web": 5, **dict.fromkeys([*"abcd", "db", "cron"], 1)}
     assert not {"db", "cron"} & set(shop.orchestrator.updates)
     assert_untouched(shop, "server11")
@@ -361,5 +363,5 @@ def test_nothing_is_spread_during_a_deployment() -> None:
     shop.orchestrator.hanging.add("db")
     shop.update("db", {**shop.spec("db"), "TaskTemplate": template("db:3")})
     shop.rounds(6, seconds=rebalance.SETTLE_S)
-    assert shop.sentences["drain"] == "tasks are spread after the deployment of db"
+    assert shop.messages["drain"] == "tasks are spread after the deployment of db"
     assert set(shop.orchestrator.starts) == {"db"}

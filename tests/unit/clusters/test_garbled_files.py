@@ -1,4 +1,4 @@
-"""Whatever stands in a file that the steps read: a sentence, and never a traceback."""
+"""Whatever stands in a file that the steps read: a message, and never a traceback."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def garbled(text: str) -> Iterator[str]:
             yield with_wrong_field(text, number, "null")
 
 
-def assert_sentences(machine: Machine) -> None:
+def assert_clean_messages(machine: Machine) -> None:
     for result in cycle(machine).results:
         assert "a bug in nodeagent" not in result.message
         assert result.message.isprintable()
@@ -65,7 +65,7 @@ def assert_sentences(machine: Machine) -> None:
 
 @pytest.mark.parametrize("role", NODES)
 @pytest.mark.full
-def test_no_file_gives_more_than_a_sentence(role: str) -> None:
+def test_no_file_gives_more_than_a_message(role: str) -> None:
     ready, files = files_read(role)
     assert {paths.DAEMON_JSON, paths.SECRETS, paths.IDENTITY, paths.ENGINE_RECORD} <= set(files)
     for path in files:
@@ -73,4 +73,4 @@ def test_no_file_gives_more_than_a_sentence(role: str) -> None:
         for wrong in garbled(text):
             machine = ready.copy().machines[NODES[role]]
             machine.files.write(path, wrong, None)
-            assert_sentences(machine)
+            assert_clean_messages(machine)

@@ -41,7 +41,7 @@ ROUNDS = 2  # in the last one, nothing may be left to do or to say
 LONGEST_LINE = 300
 MAX_LINES = 40  # in the log of four nodes, however much the worker writes
 
-Results = Mapping[str, tuple[str, str]]  # the state and the sentence of each step
+Results = Mapping[str, tuple[str, str]]  # the state and the message of each step
 
 
 @made_once
@@ -219,13 +219,13 @@ def test_no_service_in_the_catalogue_harms_others(
         found = registrations(consul, service)
         if not may_write(before.rules, f"service:{service}"):
             return found
-        rows = []
+        entries = []
         for node, registered in found.items():
             meta = dict.fromkeys([*registered.meta, DEFINITION, word], word)
             own = {"ServiceName": service, "ServicePort": -1, "ServiceTags": [word]}
             own |= {"Node": node, "ServiceID": registered.id, "ServiceMeta": meta}
-            rows += [own, {**own, "ServiceID": word}, {**own, "Node": word}]
-        return services_by_node(rows, service)
+            entries += [own, {**own, "ServiceID": word}, {**own, "Node": word}]
+        return services_by_node(entries, service)
 
     monkeypatch.setattr(FakeConsul, "registrations", garbled)
     assert_unharmed(before, before.ready.copy(), caplog)

@@ -14,7 +14,7 @@ from nodeagent import paths
 from tests.unit.clusters.native import converge, cycle
 from tests.unit.fakes import Machine, World, make_spec
 
-TOKEN_CACHE_S = 40  # longer than a worker's Consul remembers that a token was unknown
+TOKEN_CACHE_S = 40  # longer than a worker's Consul caches that a token was unknown
 
 
 def small_cluster(servers: int, workers: int = 1) -> World:
@@ -54,9 +54,9 @@ def test_the_way_back_that_the_servers_name(servers: int) -> None:
     for server in world.machines.values():
         if not server.spec.is_server:
             continue
-        sentence = cycle(server).message
-        assert sentence.startswith("ready: manager in Swarm ")
-        workers_named, _, way_back = sentence.partition("; restore its snapshot, or ")
+        message = cycle(server).message
+        assert message.startswith("ready: manager in Swarm ")
+        workers_named, _, way_back = message.partition("; restore its snapshot, or ")
         assert workers_named.endswith("these workers' tokens: worker21, worker22")
     assert way_back == "on each of them: rm /var/lib/nodeagent/node-token.json"
     for worker in workers:

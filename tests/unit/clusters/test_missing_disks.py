@@ -33,9 +33,9 @@ LABELS = {"disk": "ssd"}
 class DataDisk:
     """A disk of a machine; while it is away, the directory below its mount point is seen."""
 
-    def __init__(self, machine: Machine, place: Path, file: str = FSTAB) -> None:
+    def __init__(self, machine: Machine, mount_point: Path, file: str = FSTAB) -> None:
         self.machine = machine
-        self.mount = Mount(place, "UUID=1234", file)
+        self.mount = Mount(mount_point, "UUID=1234", file)
         self.hidden: dict[Path, str] = {}
         self._show(self.mount)
 
@@ -74,28 +74,30 @@ def labelled_cluster() -> World:
 
 @pytest.mark.parametrize("name", ["worker21", "server12"])
 @pytest.mark.parametrize("file", [FSTAB, ""], ids=["by-systemd", "by-a-script"])
-@pytest.mark.parametrize("place", [ENGINE_DATA, paths.STATE, Path("/var")], ids=str)
+@pytest.mark.parametrize("mount_point", [ENGINE_DATA, paths.STATE, Path("/var")], ids=str)
 def test_a_node_without_its_disk_waits_and_is_itself_again(
-    name: str, file: str, place: Path
+    name: str, file: str, mount_point: Path
 ) -> None:
     world = labelled_cluster()
     machine = world.machines[name]
-    disk = DataDisk(machine, place, file)
+    disk = DataDisk(machine, mount_point, file)
     converge(world)
     [swarm] = world.swarms.values()
     before = (machine.engine.node_id, machine.engine.joins, sorted(world.tokens))
     disk.is_missing_at_boot()
     below = dict(machine.files.texts)
     for _ in range(3):
-        sentences = {each.name: cycle(each).message for each in world.machines.values()}
-    assert sentences[name].startswith(
+        messages = {each.name: cycle(each).message for each in world.machines.values()}
+    assert messages[name].startswith(
         "blocked at identity: the disk with this node's data is not mounted: "
     )
-    assert f"UUID=1234 at {place}; " in sentences[name]
-    assert {path: text for path, text in machine.files.texts.items() if place in path.parents} == {
-        path: text for path, text in below.items() if place in path.parents
-    }, "nothing is written below the disk's place"
-    assert machine.engine.swarm_id == "" or place == paths.STATE
+    assert f"UUID=1234 at {mount_point}; " in messages[name]
+    assert {
+        path: text for path, text in machine.files.texts.items() if mount_point in path.parents
+    } == {path: text for path, text in below.items() if mount_point in path.parents}, (
+        "nothing is written below the mount point"
+    )
+    assert machine.engine.swarm_id == "" or mount_point == paths.STATE
 
     disk.is_mounted_again()
     converge(world)
@@ -106,20 +108,20 @@ def test_a_node_without_its_disk_waits_and_is_itself_again(
 
 @pytest.mark.parametrize("name", ["worker21", "server12"])
 @pytest.mark.parametrize("file", [FSTAB, ""], ids=["by-systemd", "by-a-script"])
-@pytest.mark.parametrize("place", [ENGINE_DATA, paths.STATE], ids=str)
+@pytest.mark.parametrize("mount_point", [ENGINE_DATA, paths.STATE], ids=str)
 def test_a_classic_node_without_its_disk_takes_no_containers(
-    name: str, file: str, place: Path
+    name: str, file: str, mount_point: Path
 ) -> None:
     """Its labels stand in daemon.json, so a manager would send it what belongs to its data."""
     world = ready_classic_cluster(workers=1)
     machine = world.machines[name]
     machine.files.texts[ENGINE_DATA / "containers/db/config.v2.json"] = ""
-    disk = DataDisk(machine, place, file)
+    disk = DataDisk(machine, mount_point, file)
     converge_classic(world)
     disk.is_missing_at_boot()
     for _ in range(3):
-        sentence = cycle(machine).message
-    assert "the disk with this node's data is not mounted" in sentence
+        message = cycle(machine).message
+    assert "the disk with this node's data is not mounted" in message
     assert not machine.system_engine.has_running(membership.JOIN)
 
     disk.is_mounted_again()
@@ -127,7 +129,7 @@ def test_a_classic_node_without_its_disk_takes_no_containers(
     assert_one_classic_swarm(world)
 
 
-def test_an_engine_that_has_containers_beside_its_data_is_left_to_its_owner() -> None:
+def test_an_engine_that_has_containers_outside_its_data_disk_is_left_to_its_owner() -> None:
     world = labelled_cluster()
     worker = world.machines["worker21"]
     disk = DataDisk(worker, ENGINE_DATA)
@@ -137,8 +139,8 @@ def test_an_engine_that_has_containers_beside_its_data_is_left_to_its_owner() ->
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
     disk.is_mounted_again()
     restarts = worker.systemd.restarts
-    sentence = cycle(worker).message
-    assert sentence == (
+    message = cycle(worker).message
+    assert message == (
         "blocked at identity: the Engine has started before the disk with its data was mounted, "
         "and has made containers outside that disk: db; once nobody needs what is in them: "
         "systemctl "
@@ -185,8 +187,8 @@ def test_a_new_machine_waits_for_the_disk_that_systemd_waits_for() -> None:
     late = Mount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False, is_awaited=True)
     worker.systemd.disks = (late,)
     for _ in range(3):
-        sentences = [cycle(machine).message for machine in world.machines.values()]
-    assert sentences[-1] == (
+        messages = [cycle(machine).message for machine in world.machines.values()]
+    assert messages[-1] == (
         "waiting at identity: /dev/sdb to be mounted at /var/lib/docker, where this node's data "
         "belongs"
     )
@@ -236,8 +238,8 @@ def test_a_clone_whose_data_disk_comes_late_is_not_its_original(*, is_copied: bo
     if not is_copied:
         disk.hidden = {}
     for _ in range(3):
-        sentence = cycle(clone).message
-    assert "the disk with this node's data is not mounted" in sentence
+        message = cycle(clone).message
+    assert "the disk with this node's data is not mounted" in message
     assert not clone.consul_is_up
     disk.is_mounted_again()
     converge(world)
@@ -254,8 +256,8 @@ def test_a_server_without_consuls_disk_does_not_begin_anew(*, is_classic: bool) 
     node_id = server.files.texts[NODE_ID]
     disk.is_missing_at_boot()
     for _ in range(3):
-        sentence = cycle(server).message
-    assert "the disk with this node's data is not mounted" in sentence
+        message = cycle(server).message
+    assert "the disk with this node's data is not mounted" in message
     assert NODE_ID not in server.files.texts
     disk.is_mounted_again()
     converge_classic(world)

@@ -41,7 +41,7 @@ def listed_nodes(world: World) -> list[str]:
     return sorted(f"{node.name} {node.address}" for node in manager.engine.swarm_nodes())
 
 
-def test_a_worker_keeps_its_place_at_its_new_address() -> None:
+def test_a_worker_keeps_its_membership_at_its_new_address() -> None:
     world = ready_cluster()
     worker = world.machines["worker21"]
     node_id = worker.engine.node_id
@@ -75,7 +75,7 @@ def test_a_server_leaves_and_joins_at_its_new_address(name: str, is_off: bool) -
     assert world.machines["worker21"].consul.nodes()[name] == "10.10.0.99"
 
 
-def test_servers_in_turn() -> None:
+def test_servers_one_at_a_time() -> None:
     world = ready_cluster()
     for number, name in enumerate(["server11", "server12", "server13"]):
         move(world.machines[name], f"10.10.0.{90 + number}")
@@ -89,7 +89,7 @@ def test_servers_in_turn() -> None:
     ]
 
 
-def test_two_servers_at_once_are_blocked_until_one_is_put_back() -> None:
+def test_two_servers_at_once_are_blocked_until_one_has_its_old_address_again() -> None:
     world = ready_cluster()
     moved = [world.machines[name] for name in ("server11", "server12")]
     for number, machine in enumerate(moved):
@@ -115,14 +115,14 @@ def killed_after_each(prepare: Callable[[], tuple[World, Machine]], death: str) 
     `death` is as for `converge_after_a_kill`.
     """
 
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world, victim = prepare()
         converge_after_a_kill(world, victim, apply, death)
         converge(world)
         assert_one_swarm(world)
         assert world.duplicate_starts == []
 
-    changes = killed_at_each_change(story)
+    changes = killed_at_each_change(scenario)
     assert changes > 4, "the run has become so short that this test says nothing"
 
 

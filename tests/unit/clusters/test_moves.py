@@ -26,9 +26,9 @@ KEYS = Keys("nodeagent/demo/")
 ROLLS_BACK = {**START_FIRST, "FailureAction": "rollback"}
 
 
-def shop_with_web(*places: str, apply: Apply | None = None, **fields: Any) -> Shop:
+def shop_with_web(*nodes: str, apply: Apply | None = None, **fields: Any) -> Shop:
     shop = Shop(apply)
-    shop.create("web", *places or ["worker21"], **{"UpdateConfig": START_FIRST, **fields})
+    shop.create("web", *nodes or ["worker21"], **{"UpdateConfig": START_FIRST, **fields})
     return shop
 
 
@@ -53,9 +53,9 @@ def roll_back(shop: Shop) -> dict[str, Any]:
 
 
 def move(shop: Shop) -> None:
-    [node] = shop.places("web")
+    [node] = shop.task_nodes("web")
     assert shop.drain(node).state == "done"
-    shop.bring_back(node)
+    shop.undrain(node)
 
 
 def begin_drain(shop: Shop, *, is_forced: bool = False) -> drain_records.Request:
@@ -100,7 +100,7 @@ def test_a_task_runs_twice_only_if_its_owner_has_allowed_it(
     assert shop.drain("worker21").state == "done"
     shop.rounds(3)
     assert shop.nodes["worker21"].availability == "drain"
-    assert shop.places("web") not in ([], ["worker21"])
+    assert shop.task_nodes("web") not in ([], ["worker21"])
     extremes = (shop.orchestrator.fewest["web"], shop.orchestrator.most["web"])
     assert extremes == ((1, 2) if is_moved else (0, 1))
     assert shop.orchestrator.updates["web"] == is_moved
@@ -111,7 +111,7 @@ def test_a_service_that_also_runs_elsewhere_is_not_updated() -> None:
     shop = shop_with_web("worker21", "worker21", "worker22")
     assert shop.drain("worker21").state == "done"
     shop.rounds(3)
-    assert len(shop.places("web")) == 3
+    assert len(shop.task_nodes("web")) == 3
     assert not shop.orchestrator.updates
 
 
@@ -120,7 +120,7 @@ def test_a_second_drain_waits_for_the_tasks_of_the_first() -> None:
     shop.orchestrator.hanging.add("web")
     assert shop.drain("worker21").state == "done"
     assert shop.drain("worker22", within_s=10).state == "stopped"
-    assert shop.places("web") == ["worker22"]
+    assert shop.task_nodes("web") == ["worker22"]
 
 
 @pytest.mark.parametrize(
@@ -133,17 +133,17 @@ def test_a_second_drain_waits_for_the_tasks_of_the_first() -> None:
     ],
 )
 def test_whenever_the_server_is_killed_no_task_is_missing(fault: str, action: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         config = {**START_FIRST, "FailureAction": action}
         shop = shop_with_web("worker21", "worker21", apply=apply, UpdateConfig=config)
         first, second = shop.written("web"), edit(shop, Labels={"team": "red"})
         if fault:
             getattr(shop.orchestrator, fault).add("web")
         assert shop.drain("worker21", within_s=12).state == ("stopped" if fault else "done")
-        shop.bring_back("worker21")
+        shop.undrain("worker21")
         shop.rounds(2)
         assert shop.orchestrator.fewest["web"] == len(shop.orchestrator.wanted("web")) == 2
-        assert shop.places("web").count("worker21") == (2 if fault else 0)
+        assert shop.task_nodes("web").count("worker21") == (2 if fault else 0)
         assert shop.written("web") == second
         assert (shop.nodes["worker21"].availability, shop.nodes["worker21"].labels) == (
             "active",
@@ -151,27 +151,27 @@ def test_whenever_the_server_is_killed_no_task_is_missing(fault: str, action: st
         )
         assert roll_back(shop) == first
 
-    assert killed_at_each_change(story) > 7
+    assert killed_at_each_change(scenario) > 7
 
 
 @pytest.mark.parametrize(
-    ("fault", "sentence"),
+    ("fault", "message"),
     [
         ("failing", "web cannot move: its new task fails (task: non-zero exit (137): unhealthy"),
         ("hanging", "web cannot move: its new task does not run after 20 s"),
     ],
 )
-def test_a_drain_stops_and_says_why_unless_it_is_forced(fault: str, sentence: str) -> None:
+def test_a_drain_stops_and_says_why_unless_it_is_forced(fault: str, message: str) -> None:
     shop = shop_with_web()
     getattr(shop.orchestrator, fault).add("web")
-    assert shop.drain("worker21", within_s=20).message.startswith(sentence)
-    shop.rounds(3)  # nobody takes the request back
+    assert shop.drain("worker21", within_s=20).message.startswith(message)
+    shop.rounds(3)  # nobody cancels the request
     assert (shop.nodes["worker21"].availability, shop.nodes["worker21"].labels) == ("active", {})
     assert shop.drain("worker21", within_s=20, is_forced=True).state == "done"
     assert shop.nodes["worker21"].availability == "drain"
     getattr(shop.orchestrator, fault).clear()
     shop.rounds(4)
-    assert len(shop.places("web")) == len(shop.orchestrator.wanted("web")) == 1
+    assert len(shop.task_nodes("web")) == len(shop.orchestrator.wanted("web")) == 1
 
 
 def test_a_slow_task_is_not_started_again_when_time_is_up_for_a_forced_drain() -> None:
@@ -212,8 +212,8 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
     assert answer.message == (
         "worker21 is drained; web was not moved first: no other node suits it"
     )
-    shop.bring_back("worker21")
-    shop.until(lambda: shop.places("web") == ["worker21"])
+    shop.undrain("worker21")
+    shop.until(lambda: shop.task_nodes("web") == ["worker21"])
     assert shop.orchestrator.updates["web"] == updates
 
 
@@ -271,7 +271,7 @@ def test_a_bad_update_during_a_move_is_rolled_back_by_the_swarm() -> None:
     begin_drain(shop)
     edit(shop, TaskTemplate=template("web:bad"))
     shop.rounds(30)
-    assert (shop.written("web"), len(shop.places("web"))) == (good, 6)
+    assert (shop.written("web"), len(shop.task_nodes("web"))) == (good, 6)
     assert shop.orchestrator.updates["web"] == 2, "the move, and the owner's"
     assert shop.nodes["worker21"].availability == "drain"
 
@@ -283,7 +283,7 @@ def test_a_bad_update_between_two_replicas_of_a_move_stops_the_drain() -> None:
     edit(shop, TaskTemplate=template("web:bad"))
     shop.rounds(8)
     assert shop.nodes["worker21"].availability == "active"
-    assert shop.places("web").count("worker21") == 2
+    assert shop.task_nodes("web").count("worker21") == 2
 
 
 def test_what_the_owner_changes_during_a_move_stays_and_the_drain_waits_for_the_task() -> None:
@@ -293,15 +293,15 @@ def test_what_the_owner_changes_during_a_move_stays_and_the_drain_waits_for_the_
     request = begin_drain(shop)
     labelled = edit(shop, Labels={"team": "red"})
     shop.rounds(4)
-    assert shop.sentences["drain"] == "waiting for the new tasks of web"
+    assert shop.messages["drain"] == "waiting for the new tasks of web"
     shop.orchestrator.hanging.clear()
     assert shop.drainer("worker21").follow(request, lambda _: None).state == "done"
-    assert (shop.written("web"), len(shop.places("web"))) == (labelled, 1)
+    assert (shop.written("web"), len(shop.task_nodes("web"))) == (labelled, 1)
     assert roll_back(shop) == before
 
 
 def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         shop = shop_with_web(apply=apply)
         second, third = shop.written("web"), deploy(shop, "web:3")
         for _ in range(2):
@@ -317,7 +317,7 @@ def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> Non
         assert roll_back(shop) == third, "as Docker's own, a second one undoes the first"
         assert not [key for key in shop.world.kv if key.startswith(KEYS.moves)]
 
-    assert killed_at_each_change(story, every=3) > 16
+    assert killed_at_each_change(scenario, every=3) > 16
 
 
 def test_a_rollback_during_a_move_brings_the_version_before() -> None:
@@ -344,11 +344,11 @@ def test_an_update_that_the_swarm_refuses_is_tried_once_and_holds_no_drain_up() 
     shop.orchestrator.removed_secrets.add("old")
     move(shop)
     roll_back(shop)
-    assert shop.sentences["drain"] == "the Swarm refuses to update web: secret not found: old"
+    assert shop.messages["drain"] == "the Swarm refuses to update web: secret not found: old"
     updates = shop.orchestrator.updates["web"]
     shop.rounds(3)
     assert shop.orchestrator.updates["web"] == updates
-    [node] = shop.places("zoo")
+    [node] = shop.task_nodes("zoo")
     assert shop.drain(node).state == "done"
     assert shop.orchestrator.fewest["zoo"] == 1
 
@@ -359,7 +359,7 @@ def test_tasks_are_not_listed_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     shop.round(drain_records.LONGEST_MOVE_S)
     monkeypatch.delattr(type(shop["server11"].engine), "swarm_service_tasks")
     shop.round()
-    assert shop.sentences["drain"] == "nothing is moved from here"
+    assert shop.messages["drain"] == "nothing is moved from here"
 
 
 # -- what release 0.2.0 has left

@@ -50,7 +50,7 @@ def converge_and_restore_labels(world: World) -> None:
 def earlier_release() -> Iterator[None]:
     """Run the step `members` as earlier releases had it, which restored no labels."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(manage_members, "_restore_places", lambda *_: iter(()))
+        patch.setattr(manage_members, "_restore_labels_and_report_removals", lambda *_: iter(()))
         yield
 
 
@@ -112,7 +112,7 @@ def test_an_earlier_release_removes_the_old_entry(name: str) -> None:
     ("name", "victim"), [("worker21", "server11"), full("server13", "server13")]
 )
 def test_labels_survive_a_kill_at_every_change(name: str, victim: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world, swarm = ready_world_and_swarm()
         label_and_drain(world, name)
         world.machines[name].engine.swarm_leave()
@@ -121,7 +121,7 @@ def test_labels_survive_a_kill_at_every_change(name: str, victim: str) -> None:
         assert_one_swarm(world)
         assert labels_and_is_drained(swarm, name) == (DB, True)
 
-    assert killed_at_each_change(story) > 1
+    assert killed_at_each_change(scenario) > 1
 
 
 def with_an_older_data_root(worker: Machine) -> None:
@@ -155,7 +155,7 @@ def test_who_was_removed_from_the_swarm_joins_again(remove: object) -> None:
 
 
 @pytest.mark.parametrize("remove", [with_an_older_data_root, removed_by_hand])
-def test_an_earlier_release_beside_one_that_tells(remove: object) -> None:
+def test_an_earlier_release_together_with_one_that_reports_removals(remove: object) -> None:
     assert callable(remove)
     world, _ = ready_world_and_swarm()
     remove(world.machines["worker21"])
@@ -164,7 +164,7 @@ def test_an_earlier_release_beside_one_that_tells(remove: object) -> None:
     assert_one_swarm(world)
 
 
-def test_without_anybody_who_tells_it_waits_and_says_what_to_do() -> None:
+def test_without_anybody_who_reports_removals_it_waits_and_says_what_to_do() -> None:
     world, swarm = ready_world_and_swarm()
     worker = world.machines["worker21"]
     with_an_older_data_root(worker)
@@ -177,7 +177,7 @@ def test_without_anybody_who_tells_it_waits_and_says_what_to_do() -> None:
 
 @pytest.mark.parametrize("victim", [full("server11"), "worker21"])
 def test_joining_again_survives_a_kill_at_every_change(victim: str) -> None:
-    def story(apply: Apply) -> None:
+    def scenario(apply: Apply) -> None:
         world, _ = ready_world_and_swarm()
         with_an_older_data_root(world.machines["worker21"])
         converge_after_a_kill(world, world.machines[victim], apply, "agent")
@@ -185,7 +185,7 @@ def test_joining_again_survives_a_kill_at_every_change(victim: str) -> None:
         converge_and_restore_labels(world)
         assert_one_swarm(world)
 
-    assert killed_at_each_change(story) > 0
+    assert killed_at_each_change(scenario) > 0
 
 
 def test_a_worker_cannot_write_what_labels_it_gets() -> None:

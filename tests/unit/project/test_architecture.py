@@ -49,7 +49,7 @@ def nodes_of(text: str) -> tuple[ast.AST, ...]:
 
 
 def module_name(file: str) -> str:
-    """Return `nodeagent.steps.node.dns` for `steps/node/dns.py`, and a package's name for its own file."""
+    """Return `nodeagent.steps.node.dns` for `steps/node/dns.py`, or an `__init__.py`'s package."""
     name = f"nodeagent/{file}".removesuffix(".py").removesuffix("/__init__")
     return name.replace("/", ".")
 
@@ -432,14 +432,14 @@ def is_apply(statement: ast.stmt) -> bool:
 
 
 @pytest.mark.parametrize("kind", CHANGES, ids=lambda kind: kind.__name__)
-def test_every_change_is_one_short_sentence_and_shows_no_secret(kind: type[Change]) -> None:
+def test_every_change_is_one_short_message_and_shows_no_secret(kind: type[Change]) -> None:
     made = sample_record(kind)
-    sentence = str(made)
-    assert sentence != repr(made), "it has a sentence of its own"
-    assert "\n" not in sentence
-    assert 3 < len(sentence) <= 100
-    assert sentence == sentence.strip()
-    assert CANARY not in sentence
+    message = str(made)
+    assert message != repr(made), "it has a message of its own"
+    assert "\n" not in message
+    assert 3 < len(message) <= 100
+    assert message == message.strip()
+    assert CANARY not in message
     assert CANARY not in repr(made)
     assert CANARY not in repr(change(made))
 

@@ -17,7 +17,7 @@ PROJECT = Path(__file__).parents[3]
 PAGE = (PROJECT / "CONTRIBUTING.md").read_text("utf-8")
 # `FILE`, new: a block of code; above or below a line that begins with `THIS`: a block or a line.
 EDIT = re.compile(
-    r"^`(?P<file>[^`]+)`, (?P<place>new|above|below)(?: `(?P<mark>[^`]+)`)?:"
+    r"^`(?P<file>[^`]+)`, (?P<position>new|above|below)(?: `(?P<mark>[^`]+)`)?:"
     r"(?: `(?P<line>[^`]+)`$|\n\n```\w+\n(?P<code>.*?)^```$)",
     re.MULTILINE | re.DOTALL,
 )
@@ -34,13 +34,13 @@ def follow(title: str, tree: Path) -> None:
         file, code = tree / edit["file"], edit["code"] or f"{edit['line']}\n"
         files.add(file)
         count += code.count("\n")
-        if edit["place"] == "new":
+        if edit["position"] == "new":
             assert not file.exists()
             file.write_text(code)
             continue
         lines = file.read_text().splitlines(keepends=True)
         at = [line.strip().startswith(edit["mark"]) for line in lines].index(True)
-        lines.insert(at + (edit["place"] == "below"), code)
+        lines.insert(at + (edit["position"] == "below"), code)
         file.write_text("".join(lines))
     assert f"takes {len(files)} files, {count} lines." in section(title)
 

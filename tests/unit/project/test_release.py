@@ -1,4 +1,4 @@
-"""The self-contained file: where it cannot run, it says why in one sentence."""
+"""The self-contained file: where it cannot run, it says why in one message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/security.md: its tables agree with the access rules and with the ports that listen."""
+"""docs/security.md: its tables agree with the ACLs and with the ports that listen."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def every_key() -> Iterator[str]:
 
 
 def writers(resource: str) -> str:
-    """Who can write there beside the servers, by the rules of their tokens."""
+    """Who can write there other than the servers, by the rules of their tokens."""
     rules = {
         "that node": acl.node_policy(SPEC, NODE).rules + acl.containers_policy(SPEC).rules,
         "another": acl.node_policy(SPEC, OTHER).rules + acl.containers_policy(SPEC).rules,
@@ -51,22 +51,22 @@ def writers(resource: str) -> str:
     return allowed[0] if allowed else "servers"
 
 
-def rows() -> dict[str, str]:
-    """Who can write, by the places that the table names."""
+def documented_writers() -> dict[str, str]:
+    """Who can write, by the keys and services that the table names."""
     table = PAGE.partition("| in Consul | can be written by | holds |\n|---|---|---|\n")[2]
     found = {}
     for line in table.partition("\n\n")[0].splitlines():
-        places_there, who, _ = (cell.strip() for cell in line.strip("|").split("|"))
-        for place in re.findall("`([^`]+)`", places_there) or [places_there]:
-            found[place] = who
+        resources, who, _ = (cell.strip() for cell in line.strip("|").split("|"))
+        for resource in re.findall("`([^`]+)`", resources) or [resources]:
+            found[resource] = who
     return found
 
 
 @pytest.mark.parametrize("key", sorted(set(every_key())))
 def test_who_can_write_a_key(key: str) -> None:
-    place = key.removeprefix(SPEC.key_prefix).replace(f"nodes/{NODE}/", "nodes/NODE/")
-    [row] = [row for row in rows() if place.startswith(row)]
-    assert rows()[row] == writers(f"key:{key}")
+    relative_key = key.removeprefix(SPEC.key_prefix).replace(f"nodes/{NODE}/", "nodes/NODE/")
+    [prefix] = [prefix for prefix in documented_writers() if relative_key.startswith(prefix)]
+    assert documented_writers()[prefix] == writers(f"key:{key}")
 
 
 @pytest.mark.parametrize("key", ["network/v1.0/network/x", "swarm/nodes/10.10.0.21:2376"])
@@ -76,7 +76,7 @@ def test_who_can_write_below_docker(key: str) -> None:
 
 @pytest.mark.parametrize("service", [*OWN_SERVICES, "shop"])
 def test_who_can_register_a_service(service: str) -> None:
-    expected = rows().get(service, rows()["all other services"])
+    expected = documented_writers().get(service, documented_writers()["all other services"])
     assert writers(f"service:{service}") == expected
 
 

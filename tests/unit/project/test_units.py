@@ -133,7 +133,7 @@ def test_the_guard_alone_can_change_the_network_and_nothing_else() -> None:
 
 
 def test_consul_sees_what_resolv_conf_may_lead_to() -> None:
-    """The agent writes it in all these places."""
+    """The agent writes it at all these paths."""
     agent, consul = (
         set(re.findall(r"-(/run/\S+)", (UNITS / f"{name}.service").read_text()))
         for name in ("nodeagent", "nodeagent-consul")

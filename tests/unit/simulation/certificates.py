@@ -13,15 +13,15 @@ from tests.unit.simulation.specs import make_spec
 _CERTIFICATE_END = "-----END CERTIFICATE-----\n"
 
 
-class RememberingPki(LocalPki):
-    """The program's own adapter, with a cache: tests repeat the same questions very often."""
+class CachingPki(LocalPki):
+    """The program's own adapter, with a cache: tests repeat the same calls very often."""
 
     def __init__(self) -> None:
         for name in ("derive", "certificates", "matches", "is_pair", "authority", "is_signed"):
             setattr(self, name, functools.cache(getattr(self, name)))
 
 
-PKI = RememberingPki()
+PKI = CachingPki()
 
 
 @functools.cache

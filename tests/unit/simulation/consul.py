@@ -71,7 +71,7 @@ class FakeConsul:
         self.world = machine.world
         self.registered: dict[str, Service] = {}  # by the service's id
         self.containers: dict[str, JsonObject] = {}  # their services, by their ids
-        self.vouched: dict[str, Health] = {}  # what `vouch` last said, by the service's id
+        self.vouched: dict[str, Health] = {}  # the status of each TTL check, by the service's id
         self.loaded_files: dict[Path, str] = {}  # as they were at the last start or reload
         self.reloads = 0
         self.is_server = machine.given_spec.is_server  # as of its last start
@@ -454,7 +454,7 @@ class FakeConsul:
         return health
 
     def _passes(self, service: Service) -> bool:
-        """Whether the service's health check passes: a connection, or what `vouch` last said."""
+        """Whether the service's health check passes: a connection, or its TTL check's status."""
         if not service.tcp:
             return self.vouched.get(service.id, "passing") == "passing"
         if service.port == paths.CLASSIC_MANAGER_PORT:

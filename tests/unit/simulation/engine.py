@@ -70,7 +70,7 @@ class FakeEngine:
         self.store: Mapping[str, str] = {}  # the options for a cluster store that are in force
         self.hidden_options: set[str] = set()  # those in force that `info` does not show
         self.logs: dict[str, LogSettings] = {}  # by container
-        self.stranded_containers: dict[str, str] = {}  # those that could not start: the reason
+        self.start_errors: dict[str, str] = {}  # those that could not start: the reason
         self.ingress: Mapping[str, str] = {}  # that network's options
         self.swarm_id = ""
         self.advertised_address = ""  # under which the Swarm knows this node
@@ -143,7 +143,7 @@ class FakeEngine:
 
     def stranded(self) -> Mapping[str, str]:
         self._require_running()
-        return dict(self.stranded_containers)
+        return dict(self.start_errors)
 
     def _require_running(self) -> None:
         """Raise HostError unless the Engine runs."""
@@ -443,7 +443,7 @@ class FakeEngine:
     def _require_no_store(self, operation: str) -> None:
         """Raise HostError if a cluster store or live-restore is in force.
 
-        Neither works beside a native Swarm, says moby's `verifySwarmCompatible`.
+        Neither works together with a native Swarm, says moby's `verifySwarmCompatible`.
         """
         if self.store or json.loads(self.runs_with or "{}").get("live-restore"):
             cause = "--cluster-store and --live-restore are incompatible with swarm mode"

@@ -116,7 +116,7 @@ class Machine:
         return self.is_consul_bound and (is_running or self.system_engine.has_running("consul"))
 
     def start_consul(self) -> None:
-        """Do what Consul does first, whatever runs it. It remembers nothing of an earlier run."""
+        """Do what Consul does first, whatever runs it. It keeps no state from an earlier run."""
         self.consul_lives += 1
         self.hung_programs.discard("Consul")
         self.world.left_consul.discard(self.name)

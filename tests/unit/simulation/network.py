@@ -59,9 +59,9 @@ class FakeNetwork:
     def rules(self) -> tuple[Rule, ...]:
         return (*self.guard_rules, *self.dns_rules)
 
-    def reaches(self, place: str) -> bool:
-        """Know Consul's 8301, the Swarm managers' 2377, and the places that a test has opened."""
-        address, _, port = place.partition(":")
+    def reaches(self, endpoint: str) -> bool:
+        """Know Consul's 8301, the Swarm managers' 2377, and endpoints that a test has opened."""
+        address, _, port = endpoint.partition(":")
         machines = [
             machine
             for machine in self.machine.world.machines.values()
@@ -70,7 +70,7 @@ class FakeNetwork:
         if port == "8301":
             return any(machine.consul_is_up for machine in machines)
         if port != "2377":
-            return place in self.open_places
+            return endpoint in self.open_places
         return any(
             machine.given_spec.is_server and machine.engine.is_reachable for machine in machines
         )

@@ -2,7 +2,7 @@
 
 It follows swarmkit's manager/orchestrator: `IsTaskDirty`, the updater with its failure actions and
 rollbacks, and the restart of a task. Where the real one chooses at random, this one takes the
-worse. The lab has some of these stories on real Engines.
+worse. The lab has some of these scenarios on real Engines.
 """
 
 from __future__ import annotations
@@ -190,21 +190,21 @@ class Orchestrator:
 
     def _schedule(self, task: Task, nodes: Nodes) -> None:
         platforms = section(task.spec, "Placement").get("Platforms") or [{"OS": "linux"}]
-        places = []
+        candidates = []
         for node in nodes:
             is_usable = (node.state, node.availability) == ("ready", "active")
             if is_usable and _matches(task.spec, node) and platforms[0]["OS"] == "linux":
                 there = self.on_node(node.id)
                 alike = [other for other in there if other.service_id == task.service_id]
-                places.append((len(alike), len(there), node.id))
+                candidates.append((len(alike), len(there), node.id))
         if task.is_forgotten:
             return
-        if not places:  # scheduler.go, `noSuitableNode`
+        if not candidates:  # scheduler.go, `noSuitableNode`
             is_outdated = task.update_number < self.updates[task.service_id]
             self._change(task, error="no suitable node", is_forgotten=is_outdated)
             return
         self.starts[task.service_id] += 1
-        self._change(task, node_id=min(places)[2], state="starting", error="")
+        self._change(task, node_id=min(candidates)[2], state="starting", error="")
 
     def _run(self, task: Task, nodes: Nodes) -> None:
         name = task.service_id

@@ -170,7 +170,7 @@ class FakeSystemEngine:
     # What the programs in the containers do.
 
     def start_process(self, name: str) -> None:
-        """Do what the program in a container does first. It remembers nothing of an earlier run."""
+        """Do what the program in a container does first. It keeps nothing from an earlier run."""
         self.lives[name] += 1
         if name == "consul":
             self.machine.start_consul()

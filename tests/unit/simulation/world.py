@@ -218,10 +218,10 @@ def made_once(make: Callable[P, World]) -> Callable[P, World]:
 
     Every call with the same arguments returns a copy of its own.
     """
-    make_and_remember = functools.cache(make)
+    cached_make = functools.cache(make)
 
     @functools.wraps(make)
     def copied(*args: P.args, **kwargs: P.kwargs) -> World:
-        return make_and_remember(*args, **kwargs).copy()  # type: ignore[arg-type] # hashable
+        return cached_make(*args, **kwargs).copy()  # type: ignore[arg-type] # hashable
 
     return copied
