@@ -5,7 +5,7 @@ set -eu
 export DEBIAN_FRONTEND=noninteractive SHIV_ROOT=/opt/nodeagent/lib
 
 if command -v cloud-init >/dev/null; then
-    # It may be installing packages, too. 2: done, with something to tell (since 23.4).
+    # It may be installing packages, too. 2: done, with warnings (since 23.4).
     cloud-init status --wait >/dev/null || [ $? = 2 ]
 else
     echo 'There is no cloud-init here: something else has to give clones their SSH keys.'

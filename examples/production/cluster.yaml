@@ -11,7 +11,7 @@ consul:
 ports:
   public: [80, 443]
 
-# One node at a time. The site is down while the database's node has its turn.
+# One node at a time. The site is down while the database's node is updated.
 updates:
   window: Tue,Wed 02:00-05:00   # UTC
   packages: [security, engine]

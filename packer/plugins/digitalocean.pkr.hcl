@@ -1,5 +1,5 @@
 # For Packer 1.7 and newer, once: packer init packer/plugins
-# It stands apart because 1.6, which has the plugin built in, refuses this block.
+# It is a separate file because 1.6, which has the plugin built in, refuses this block.
 packer {
   required_plugins {
     digitalocean = {
