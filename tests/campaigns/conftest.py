@@ -13,6 +13,6 @@ from tests.lab.lab import Lab, Machine
 @pytest.fixture(scope="module")
 def four(lab: Lab) -> Iterator[list[Machine]]:
     """Three servers and a worker from user-data alone, ready."""
-    places = {**cluster.SERVERS, **cluster.WORKERS}
-    with cluster.ready(cluster.make(lab, cluster.cluster_file(lab), places)) as machines:
+    addresses = {**cluster.SERVERS, **cluster.WORKERS}
+    with cluster.ready(cluster.make(lab, cluster.cluster_file(lab), addresses)) as machines:
         yield machines

@@ -10,7 +10,7 @@ FIRST = "first_cluster"
 BUDGETS_S: Mapping[str, int] = {
     "loss": 1400,
     "under_load": 1150,
-    "trouble": 1000,
+    "diagnose": 1000,
     "security": 850,
     "machine_life": 800,
     "applications": 450,

@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from tests.lab import cluster
-from tests.lab.diagnosis import be_well
+from tests.lab.diagnosis import wait_healthy
 from tests.lab.host import LabError
 from tests.lab.lab import Machine
 from tests.lab.membership import wait_listed_ready
 from tests.lab.sites import Site
 
 WHOLE_S = 90  # for a cluster to be whole again after a step
-WELL_S = 150  # likewise for `diagnose`, which speaks of a restart for up to two minutes
+HEALTHY_S = 150  # likewise for `diagnose`, which speaks of a restart for up to two minutes
 MAX_NEW_CLUSTERS = 2  # in one journey; the steps that are left after that fail
 
 #: The fixture `site` with its request, while a journey has one.
@@ -65,7 +65,7 @@ def whole_afterwards(request: pytest.FixtureRequest) -> Iterator[None]:
         _lost_clusters[step.path.parent] += 1
         raise
     if step is [item for item in request.session.items if item.path == step.path][-1]:
-        be_well(site.servers[0], WELL_S)
+        wait_healthy(site.servers[0], HEALTHY_S)
 
 
 def _wait_whole(site: Site) -> None:

@@ -114,7 +114,7 @@ def wait_said(machine: Machine, command: str, words: str) -> None:
 KEPT = cluster.PROJECT / "tests/data/backups"
 
 
-def places(letter: str, network: int, servers: int, workers: int = 0) -> dict[str, str]:
+def address_plan(letter: str, network: int, servers: int, workers: int = 0) -> dict[str, str]:
     addresses = {f"server-{letter}{n}": f"10.10.{network}.{10 + n}" for n in range(1, servers + 1)}
     addresses |= {f"worker-{letter}{n}": f"10.10.{network}.{20 + n}" for n in range(1, workers + 1)}
     return addresses
@@ -142,13 +142,13 @@ def opened(path: Path) -> contents.Backup:
     return contents.read(LocalBackupTools(), path, key)
 
 
-def wait_everywhere(site: Site, name: str) -> None:
-    def is_everywhere() -> bool | Waiting:
+def wait_on_all_nodes(site: Site, name: str) -> None:
+    def is_on_all_nodes() -> bool | Waiting:
         path = str(paths.BACKUPS / name)
         lacking = [each for each in site.machines if not cluster.inside(site[each], path).exists()]
         return not lacking or Waiting(lacking)
 
-    wait_until(is_everywhere, 90, f"{name} to be on all nodes")
+    wait_until(is_on_all_nodes, 90, f"{name} to be on all nodes")
 
 
 PORT = 8099  # of the server that backups are sent to

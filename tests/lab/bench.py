@@ -82,7 +82,7 @@ class Way:
 
 
 def measure_way(way: Way, machines: Sequence[Machine]) -> Iterator[tuple[str, float]]:
-    """Make a cluster of four machines, restart them in turn and together, and time it all.
+    """Make a cluster of four machines, restart them singly and together, and time it all.
 
     Yields what happened, and how many seconds later the cluster was ready.
     """
@@ -164,7 +164,7 @@ def by_agents(reset: Callable[[Sequence[Machine]], object]) -> Way:
 def compare(
     table: Table, ways: Mapping[str, Way], machines: Sequence[Machine], rounds: int
 ) -> Iterator[Table]:
-    """Measure each way as often, in turn, and yield the table after each value.
+    """Measure each way as often, alternately, and yield the table after each value.
 
     The ways' names are the columns.
     """
@@ -280,7 +280,7 @@ def at_rest(machines: Sequence[Machine], options: Options) -> Table:
     table = Table(
         "An agent at rest",
         "One value for each node. Requests are all that the agent sends, blocking queries too. "
-        "Counting them costs it memory and time. Pictures are taken by another process: that is "
+        "Counting them costs it memory and time. Snapshots are taken by another process: that is "
         "the time of one an hour, and of the checks once a day.",
         FOUR_NODES,
     )
@@ -302,7 +302,7 @@ def measure_rest(machines: Sequence[Machine], options: Options) -> Iterator[Tabl
         column = options.column(FOUR_NODES)
         table.add(f"{quantity}, not counted", column, *uncounted[quantity])
     if not options.old:
-        table.add("its pictures, % of one", FOUR_NODES, *map(load.pictures_percent, machines))
+        table.add("its snapshots, % of one", FOUR_NODES, *map(load.snapshots_percent, machines))
     yield table
     cluster.on_all(machines, cluster.DRIVE_NO_MORE)
     cluster.wait_ready(machines)
@@ -450,7 +450,7 @@ def measure_commands(machines: Sequence[Machine], options: Options) -> Iterator[
     machine = machines[0]
     cluster.install_driver(machine, "/srv/stopwatch")
     if not options.old:
-        machine.sh("nodeagent changes --remember", timeout_s=120)  # then diagnose has all to do
+        machine.sh("nodeagent changes --record-baseline", timeout_s=120)  # so diagnose does all
 
     for command in ("python3 -c pass", *(f"nodeagent {verb}" for verb in VERBS)):
         for cache in ("warm", "cold"):  # the page cache

@@ -120,11 +120,11 @@ def kv(machine: Machine, key: str) -> str:
 
 
 def wait_blocked(machine: Machine) -> str:
-    """Return the sentence of its agent, once that says that a human must act."""
+    """Return the message of its agent, once that says that a human must act."""
 
     def blocked() -> str | Waiting:
         said = cluster.status(machine)
-        sentence = str(said.get("sentence", "no word from the agent"))
-        return sentence if said.get("state") == "blocked" else Waiting(sentence)
+        message = str(said.get("sentence", "no word from the agent"))
+        return message if said.get("state") == "blocked" else Waiting(message)
 
     return wait_until(blocked, 120, "the agent to say what blocks it")

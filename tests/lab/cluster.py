@@ -233,7 +233,7 @@ def edit_spec(machine: Machine, **changes: object) -> None:
 
 
 def wait_state(machine: Machine, state: str, words: str = "") -> dict[str, Any]:
-    """Return the agent's status once it has this state, and these words in its sentence."""
+    """Return the agent's status once it has this state, and these words in its message."""
 
     def reported() -> dict[str, Any] | Waiting:
         said = status(machine)
@@ -299,15 +299,15 @@ def wait_ready(machines: Iterable[Machine], timeout_s: float = READY_TIMEOUT_S) 
     done: set[tuple[str, str]] = set()  # machines and their steps
 
     def is_each_ready() -> bool | Waiting:
-        sentences = {}
+        messages = {}
         for machine in machines:
             reported = status(machine)
             steps = reported.get("steps", {})
             done.update((machine.name, name) for name in steps if steps[name]["state"] == "done")
             # The file outlives an agent that was killed.
             if reported.get("state") != "ready" or not is_alive(machine, reported["pid"]):
-                sentences[machine.name] = reported.get("sentence", "no word from the agent")
-        return Waiting(json.dumps(sentences, indent=1)) if sentences else True
+                messages[machine.name] = reported.get("sentence", "no word from the agent")
+        return Waiting(json.dumps(messages, indent=1)) if messages else True
 
     names = ", ".join(machine.name for machine in machines)
     if is_each_ready():  # which also notes where they stand

@@ -7,8 +7,8 @@ from typing import Any
 from tests.lab.host import run
 from tests.lab.lab import Machine
 
-#: A node that is well at so many looks in a row has not noticed the damage.
-WELL_LOOKS = 3
+#: A node that is healthy at so many checks in a row has not noticed the damage.
+HEALTHY_CHECKS = 3
 #: The share of all damages that has to be named, and that of a few, of which more can be missed.
 NAMED = 0.9
 NAMED_OF_A_FEW = 0.6
@@ -19,9 +19,9 @@ def seed() -> int:
     return int(run("git", "rev-list", "--count", "HEAD").stdout)
 
 
-def remember(machine: Machine) -> bool:
-    """Have a node written down as it is; returns whether it was, which says that it is well."""
-    return machine.run("nodeagent", "changes", "--remember", check=False).returncode == 0
+def record_baseline(machine: Machine) -> bool:
+    """Record a node's baseline; returns whether that worked, which says that it is healthy."""
+    return machine.run("nodeagent", "changes", "--record-baseline", check=False).returncode == 0
 
 
 def is_alarm(answer: dict[str, Any]) -> bool:

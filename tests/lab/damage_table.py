@@ -21,25 +21,26 @@ emptied, a unit masked, a port taken. Every other time the agent was paused. The
 asked, and its advice followed to the letter.
 
 - **Named**: the first finding says what was touched.
-- **Mended**: the agent had put it right before anybody could ask.
+- **Self-healed**: the agent had put it right before anybody could ask.
 - **Neither**: it was silent, or said something else.
 
-| what was damaged | how often | named | mended | neither |
+| what was damaged | how often | named | self-healed | neither |
 | --- | ---: | ---: | ---: | ---: |
 """
 TAIL = """
-{repaired} times the node was well again by the agent or by the commands that were advised. The
+{repaired} times the node was healthy again by the agent or by the commands that were advised. The
 other advice asks for an edit, a backup or a decision. {ending}
 
 Written by `python -m tests.lab.damage_table LOG`, with the log of
 `NODEAGENT_DAMAGES=all NODEAGENT_DAMAGES_LOG=LOG pytest tests/campaigns/diagnose/test_damages.py`.
 """
 WHOLE = """The owner's volume and file, the host name
-and the membership in the Swarm outlasted all of it."""
+and the membership in the Swarm survived all of it."""
 LOST = """After these, something of the
-owner's was missing, or the test gave the node up: it did not get well again, or a command hung:
+owner's was missing, or the test gave the node up: it did not recover, or a command hung:
 {damages}."""
 
+#: As logs store it. "mended": the agent had repaired the damage by itself.
 Result = Literal["named", "mended", "silent", "wrong"]
 
 
@@ -52,7 +53,7 @@ class Outcome:
     result: Result
     #: What `diagnose` said first.
     message: str
-    #: Whether the node was well again after its advice.
+    #: Whether the node was healthy again after its advice.
     is_repaired: bool
     #: Whether all that is its owner's was there afterwards.
     is_whole: bool

@@ -74,7 +74,7 @@ UNIT_STATE = (
     "systemctl show -p ActiveState,LoadState,DropInPaths,ExecStart $unit | sed 's/start_time=.*//'"
 )
 
-#: The ports that a node needs, the protocol, and what has them when all is well.
+#: The ports that a node needs, the protocol, and what has them on a healthy node.
 PORTS = (
     (8300, "tcp", "consul"),
     (8301, "tcp", "consul"),
@@ -143,9 +143,9 @@ class Damage:
     restore: str
     #: What a finding may call the subject: it has to say one of these.
     names: tuple[str, ...]
-    #: Prints how the subject is, to see whether the agent or a repair has mended it.
+    #: Prints how the subject is, to see whether the agent or a repair has fixed it.
     state: str = "true"
-    #: Whether it is mended by another one in its place: a certificate is, the owner's data are not.
+    #: Whether a replacement repairs it: a certificate is, the owner's data are not.
     is_replaceable: bool = True
     #: Has the program that reads the subject do so, where it does that at its start alone.
     notice: str = "true"
@@ -191,15 +191,15 @@ def sample(damages: list[Damage], seed: int, count: int) -> list[Damage]:
 
 
 def _files(machine: Machine, other: Machine) -> Iterator[Damage]:
-    places = " ".join(
+    directories = " ".join(
         shlex.quote(str(path))
         for path in (paths.SPEC.parent, paths.STATE, paths.DAEMON_JSON.parent, paths.MACHINE_ID)
     )
     found = machine.sh(
-        f"find {places} -type f -size -64k -not -path '*/data/*' -not -path '*/originals/*' "
+        f"find {directories} -type f -size -64k -not -path '*/data/*' -not -path '*/originals/*' "
         f"-not -path '*/aside/*' -not -path '*/cold/*' -not -path {paths.TIMELINE} "
         f"-not -path {paths.SNAPSHOTS} "  # one that cannot be read is begun anew
-        # What an earlier trial or damage has left: nobody reads it again.
+        # What an earlier option rollback or damage has left: nobody reads it again.
         "-not -path '*/candidate/*' -not -name '*.broken'; "
         f"find {paths.UNITS} -name '*nodeagent*' -type f; "
         f"find /etc/systemd/resolved.conf.d -type f; "
@@ -208,8 +208,8 @@ def _files(machine: Machine, other: Machine) -> Iterator[Damage]:
     )
     for file in sorted(set(found.split())):
         reader = ":"
-        for place, script in READERS.items():
-            if file.startswith(place):
+        for location, script in READERS.items():
+            if file.startswith(location):
                 reader = f"{{ {script}; }} >/dev/null 2>&1 || :"
         keep = f"file={file}; rm -rf {KEPT}; mkdir -p {KEPT}; cp -aL $file {KEPT}/file"
         for name, script in FILE_DAMAGES.items():
@@ -348,13 +348,13 @@ def _spec(machine: Machine) -> Iterator[Damage]:
 
 def _programs(machine: Machine) -> Iterator[Damage]:
     for program in PROGRAMS:
-        place = machine.sh(f"command -v {program} || :").strip()
-        if place:
-            inject = f"mv {place} /root/{program}.away; {START_ENGINE} || :"
+        location = machine.sh(f"command -v {program} || :").strip()
+        if location:
+            inject = f"mv {location} /root/{program}.away; {START_ENGINE} || :"
             restore = (
-                f"mv /root/{program}.away {place}; systemctl restart containerd; {START_ENGINE}"
+                f"mv /root/{program}.away {location}; systemctl restart containerd; {START_ENGINE}"
             )
-            yield Damage("program gone", program, inject, restore, (program,), f"ls {place}")
+            yield Damage("program gone", program, inject, restore, (program,), f"ls {location}")
 
 
 def _packages(machine: Machine) -> Iterator[Damage]:

@@ -14,9 +14,9 @@ from tests.lab.host import Waiting, run, wait_until
 from tests.lab.lab import Machine
 
 DISK = "var/lib/docker/NAME.img"
-PLACE = "/srv/data"
-DATA = f"{PLACE}/docker/volumes/db/_data/rows"
-FSTAB = f"/{DISK} {PLACE} ext4 loop,nofail 0 0\n"
+MOUNT_POINT = "/srv/data"
+DATA = f"{MOUNT_POINT}/docker/volumes/db/_data/rows"
+FSTAB = f"/{DISK} {MOUNT_POINT} ext4 loop,nofail 0 0\n"
 UNIT = f"""\
 [Unit]
 DefaultDependencies=no
@@ -25,7 +25,7 @@ After=disk.service
 
 [Mount]
 What=/{DISK}
-Where={PLACE}
+Where={MOUNT_POINT}
 Type=ext4
 Options=loop
 
@@ -68,7 +68,7 @@ def attach_disk(machine: Machine, *, by_fstab: bool) -> None:
     machine.write(
         "/etc/tmpfiles.d/loop.conf", f"c! /dev/loop-control 0600 - - - 10:237\n{LOOP_DEVICES}"
     )
-    machine.write(str(paths.DAEMON_JSON), f'{{"data-root": "{PLACE}/docker"}}\n')
+    machine.write(str(paths.DAEMON_JSON), f'{{"data-root": "{MOUNT_POINT}/docker"}}\n')
     if by_fstab:
         machine.write("/etc/fstab", own(machine, FSTAB))
         return

@@ -88,7 +88,7 @@ class Screen:
         self._is_terminal = out.isatty()
         #: How many lines the table has on the terminal.
         self._drawn_lines = 0
-        #: By node and step: the state and the sentence that were printed last.
+        #: By node and step: the state and the message that were printed last.
         self._printed: dict[tuple[str, str], tuple[str, str]] = {}
 
     def show(self, nodes: Mapping[str, Mapping[str, Any]], elapsed_s: float) -> None:
@@ -112,9 +112,9 @@ class Screen:
     def _print_changes(self, nodes: Mapping[str, Mapping[str, Any]], elapsed_s: float) -> None:
         for name, status in nodes.items():
             for step, entry in status.get("steps", {}).items():
-                news = (entry["state"], entry["sentence"])
-                if entry["state"] != "held" and self._printed.get((name, step)) != news:
-                    self._printed[name, step] = news
+                event = (entry["state"], entry["sentence"])
+                if entry["state"] != "held" and self._printed.get((name, step)) != event:
+                    self._printed[name, step] = event
                     print(
                         f"{elapsed_s:6.1f} s  {name:8} {step:9} {MARKS[entry['state']]:2} "
                         f"{entry['sentence']}",

@@ -18,7 +18,7 @@ def diagnose(machine: Machine, *words: str) -> tuple[int, dict[str, Any]]:
     return done.returncode, json.loads(done.stdout)
 
 
-def be_well(machine: Machine, timeout_s: float, *words: str) -> None:
+def wait_healthy(machine: Machine, timeout_s: float, *words: str) -> None:
     """Wait until `diagnose` finds nothing; it does the waiting itself, which costs less."""
     wait = ("--json", "--wait", f"{timeout_s:g}")
     done = machine.run(
@@ -27,12 +27,12 @@ def be_well(machine: Machine, timeout_s: float, *words: str) -> None:
     said = json.loads(done.stdout)
     if said["verdict"]["outcome"] != "ok":
         why = f"{said['verdict']['sentence']} {said['unknown'] or ''}"
-        raise LabError(f"{machine.name} is not well after {timeout_s:g} s: {why}")
+        raise LabError(f"{machine.name} is not healthy after {timeout_s:g} s: {why}")
 
 
 @contextlib.contextmanager
 def paused(machine: Machine, *, really: bool = True) -> Iterator[None]:
-    """Its agent mends nothing meanwhile."""
+    """Its agent repairs nothing meanwhile."""
     if really:
         machine.run("nodeagent", "pause", "a", "fault")
     try:
@@ -50,13 +50,13 @@ def first_finding(verdict: dict[str, Any]) -> dict[str, Any]:
     raise AssertionError(f"no check says it: {said}")
 
 
-def remember(machine: Machine) -> None:
-    def is_remembered() -> bool | Waiting:
-        done = machine.run("nodeagent", "changes", "--remember", check=False, timeout_s=120)
+def record_baseline(machine: Machine) -> None:
+    def is_recorded() -> bool | Waiting:
+        done = machine.run("nodeagent", "changes", "--record-baseline", check=False, timeout_s=120)
         return done.returncode == 0 or Waiting(done.stdout + done.stderr)
 
-    be_well(machine, 120)
-    wait_until(is_remembered, 120, "a picture of the node while it is well")
+    wait_healthy(machine, 120)
+    wait_until(is_recorded, 120, "the node's baseline to be recorded")
 
 
 def finding_with(machine: Machine, check: str, *words: str) -> dict[str, Any]:

@@ -15,7 +15,7 @@ SERVER = "trap 'sleep 1; exit' TERM; httpd -f -p 80 -h /etc & wait"
 
 
 def in_consul(machine: Machine) -> dict[str, list[tuple[str, str]]]:
-    """The place and the state of each instance, by the services' names."""
+    """The endpoint and the state of each instance, by the services' names."""
     listed = json.loads(machine.run("nodeagent", "services", "--json").stdout)
     return {
         service["name"]: [(found["place"], found["state"]) for found in service["instances"]]
@@ -31,12 +31,12 @@ def wait_listed(machine: Machine, expected: dict[str, Any], timeout_s: float = S
     wait_until(is_right, timeout_s, f"{machine.name} to list {expected}")
 
 
-def passing(name: str, *places: str) -> dict[str, list[tuple[str, str]]]:
-    return {name: [(place, "passing") for place in places]}
+def passing(name: str, *endpoints: str) -> dict[str, list[tuple[str, str]]]:
+    return {name: [(endpoint, "passing") for endpoint in endpoints]}
 
 
 def start(machine: Machine, name: str, port: int) -> str:
-    """Run a container that answers, and return its place."""
+    """Run a container that answers, and return its endpoint."""
     options = (
         "--restart=always",
         f"--name={name}",

@@ -69,10 +69,10 @@ class Serving:
         """Have a task of each service run there: the Swarm has no other choice."""
         server = self.server()
         for name in self.replicas:
-            places = set(traffic.tasks(server, name).values())
-            if machine.name in places:
+            task_nodes = set(traffic.tasks(server, name).values())
+            if machine.name in task_nodes:
                 continue
-            giver = min(places)
+            giver = min(task_nodes)
             others = " ".join({node.name for node in self.nodes} - {giver, machine.name})
             pause = f"for node in {others}; do docker node update --availability=%s $node; done"
             server.sh(pause % "pause")

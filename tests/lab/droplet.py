@@ -45,7 +45,7 @@ PUBLIC_BRIDGE = "br-public"
 PUBLIC = "203.0.113"  # the beginning of public addresses: a network that nobody has (RFC 5737)
 
 #: The time-out of most waits. Emulation is slow, and slower still on a busy box.
-PATIENCE_S = 1200
+TIMEOUT_S = 1200
 
 #: What the provider gives all droplets of a region beside their own user-data.
 VENDOR_DATA = """\
@@ -228,18 +228,18 @@ class Droplet:
             command += ["-device", f"virtio-net-pci,netdev={kind},mac={mac},romfile="]
         return command
 
-    def wait_cloud_init(self, timeout_s: float = PATIENCE_S) -> Mapping[str, Any]:
+    def wait_cloud_init(self, timeout_s: float = TIMEOUT_S) -> Mapping[str, Any]:
         """Wait until cloud-init is done with this boot; returns `v1` of its result.json."""
 
         def result() -> Mapping[str, Any] | Waiting:
-            text = self.glance("/run/cloud-init/result.json")
+            text = self.try_read("/run/cloud-init/result.json")
             return text if isinstance(text, Waiting) else dict(json.loads(text)["v1"])
 
         return self.wait(result, "cloud-init's end", timeout_s)
 
     def wait_file(self, path: str) -> str:
         """Wait until a file is there and not empty; returns its first 64 KiB."""
-        return self.wait(lambda: self.glance(path), path)
+        return self.wait(lambda: self.try_read(path), path)
 
     def reboot(self) -> None:
         """Reboot it cleanly; returns when the next boot has begun (then `wait_cloud_init`)."""
@@ -247,7 +247,7 @@ class Droplet:
         self._shut_down("reboot")
         self.wait_boot(earlier_boots + 1)
 
-    def wait_boot(self, number: int, timeout_s: float = PATIENCE_S) -> None:
+    def wait_boot(self, number: int, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until `boots` is this number; raises `LabError` if it goes off meanwhile."""
 
         def booted() -> bool:
@@ -257,7 +257,7 @@ class Droplet:
 
         self.wait(booted, f"boot {number}", timeout_s)
 
-    def power_off(self, timeout_s: float = PATIENCE_S) -> None:
+    def power_off(self, timeout_s: float = TIMEOUT_S) -> None:
         """Shut it down cleanly, as by the power button; returns when it is off. Its disk stays."""
         self._shut_down("poweroff")
         wait_until(lambda: not self.running, timeout_s, f"the power-off of {self.name}")
@@ -288,7 +288,7 @@ class Droplet:
 
         Further droplets can be made from that directory, which is returned.
         """
-        self.sh(script, timeout_s=PATIENCE_S)
+        self.sh(script, timeout_s=TIMEOUT_S)
         self.power_off()
         image.mkdir(parents=True)
         run("qemu-img", "convert", "-O", "qcow2", self.disk, image / "disk", timeout_s=600)
@@ -343,7 +343,7 @@ class Droplet:
         """The text of a file; `LabError` without such a file."""
         return self.run("cat", path).stdout
 
-    def glance(self, path: str) -> str | Waiting:
+    def try_read(self, path: str) -> str | Waiting:
         """The first 64 KiB of a file, or a `Waiting` with the reason why it cannot be read now.
 
         Made for conditions of `wait_until`. It starts no process in the droplet, which under
@@ -406,7 +406,7 @@ class Droplet:
     # -- inner workings
 
     def wait(
-        self, condition: Callable[[], T | Waiting], event: str, timeout_s: float = PATIENCE_S
+        self, condition: Callable[[], T | Waiting], event: str, timeout_s: float = TIMEOUT_S
     ) -> T:
         """`wait_until`, with the end of the console log in its error."""
         try:
@@ -424,7 +424,7 @@ def wait_ready(droplet: Droplet) -> dict[str, Any]:
     """Wait until the agent says that its node is ready; returns its status."""
 
     def ready() -> dict[str, Any] | Waiting:
-        text = droplet.glance(str(paths.STATUS))
+        text = droplet.try_read(str(paths.STATUS))
         if isinstance(text, Waiting):
             return text
         status = dict(json.loads(text))

@@ -35,7 +35,7 @@ from nodeagent.steps.engine import step as engine
 SPEC = Path("/run/driver/node.yaml")
 PAUSE_S = 0.1  # between two cycles
 MAX_CYCLES = 1200  # with their pauses, more than an Engine's start may take
-MAX_FAILURES = 4  # cycles that fail with the same sentence: it will not get better by itself
+MAX_FAILURES = 4  # cycles that fail with the same message: it will not get better by itself
 STARTING = "7d4958e842da4a758f6c1cdc7b36dcc5"  # systemd: SD_MESSAGE_UNIT_STARTING
 
 
@@ -61,17 +61,17 @@ def converge(host: Host, node: NodeSpec, apply: Callable[[Change, Host], None]) 
     Its state is `endless` if that is not so after `MAX_CYCLES`.
     """
     step = replace(engine.STEP, requires=(), observe=observe)
-    sentence = ""
-    repeated = 0  # how many cycles in a row have ended with this sentence
+    message = ""
+    repeated = 0  # how many cycles in a row have ended with this message
     for _ in range(MAX_CYCLES):
         (result,) = run_cycle(node, host, (step,), lambda _: None, apply).results
-        repeated = repeated + 1 if result.message == sentence else 1
-        sentence = result.message
+        repeated = repeated + 1 if result.message == message else 1
+        message = result.message
         fails_for_good = result.state == "failing" and repeated == MAX_FAILURES
         if result.state in ("done", "blocked") or fails_for_good:
             return {"state": result.state, "sentence": result.message, "fix": result.fix}
         host.clock.wait(PAUSE_S)
-    return {"state": "endless", "sentence": sentence, "fix": ""}
+    return {"state": "endless", "sentence": message, "fix": ""}
 
 
 def report(host: Host) -> dict[str, object]:

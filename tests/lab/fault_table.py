@@ -21,7 +21,7 @@ FAULTS: list[Fault] = sorted(
     ),
     key=lambda fault: ("trio", "classic", "worker", "server").index(fault.on),
 )
-PLACES = {"server-d1": "10.10.6.11", "worker-d1": "10.10.6.21"}
+ADDRESSES = {"server-d1": "10.10.6.11", "worker-d1": "10.10.6.21"}
 
 
 #: Those that the gate tries: one or two for each source of facts. The campaign has all others.
@@ -42,8 +42,8 @@ IN_THE_GATE = (
 BY_NAME = {fault.name: fault for fault in FAULTS}
 
 
-def assert_named_and_mend(machine: Machine, fault: Fault) -> None:
-    """Inject a fault into a node that is well; the first finding has to be its cause."""
+def assert_named_and_repair(machine: Machine, fault: Fault) -> None:
+    """Inject a fault into a healthy node; the first finding has to be its cause."""
     said = None
 
     def found() -> dict[str, Any] | Waiting:
@@ -61,4 +61,4 @@ def assert_named_and_mend(machine: Machine, fault: Fault) -> None:
             said = wait_until(found, 180, f"diagnose to name {fault.check}: {fault.words}")
             print(f"\n{fault.name}: {said['verdict']['sentence']}")
         finally:
-            fault.mend(machine, said)
+            fault.repair(machine, said)

@@ -30,7 +30,7 @@ from tests.lab.lab import Lab
 
 T = TypeVar("T")
 
-LONGEST_S = 2400  # of a boot
+MAX_BOOT_S = 2400  # of a boot
 PICTURE = cluster.PROJECT / "docs/bench.svg"
 STOCK, WITH_ENGINE, BAKED = IMAGES = ("a stock image", "an Engine in the image", "a baked image")
 CLUSTER = "4 nodes in containers"
@@ -156,7 +156,7 @@ def of_cluster(kind: str, lab: Lab, release: Release) -> FirstBoot:
         for machine in machines:
             plain.take_engine_out(machine.root)
     power_on = time.time()
-    with cluster.ready(machines, LONGEST_S):
+    with cluster.ready(machines, MAX_BOOT_S):
         outputs = cluster.on_all(machines, "nodeagent status --wait >&2; nodeagent timeline --json")
     boots = [timeline.parse(output)[-1] for output in outputs]
     return FirstBoot([replace(boot, began=boot.began - power_on) for boot in boots])
@@ -166,10 +166,10 @@ def _wait(droplet: Droplet, path: str, read: Callable[[str], T]) -> T:
     """Return what `read` makes of a file of the droplet, once that is something."""
 
     def content() -> T | Waiting:
-        text = droplet.glance(path)
+        text = droplet.try_read(path)
         return text if isinstance(text, Waiting) else read(text)
 
-    return wait_until(content, LONGEST_S, f"{path} of {droplet.name}", POLL_S)
+    return wait_until(content, MAX_BOOT_S, f"{path} of {droplet.name}", POLL_S)
 
 
 def _ready_boots(text: str) -> list[Boot]:
@@ -177,7 +177,7 @@ def _ready_boots(text: str) -> list[Boot]:
 
 
 def _spans(droplet: Droplet) -> dict[str, list[Phase]]:
-    """What went on before the agent and beside it, as steps of a timeline."""
+    """What went on before the agent and alongside it, as steps of a timeline."""
     journal = droplet.sh("journalctl --boot --output=short-monotonic --no-hostname")
     write_atomically(droplet.lab.logs_dir / f"{droplet.name}.journal", journal)
     lines = re.findall(r"^\[ *([\d.]+)\] \S+: (.*)$", journal, re.MULTILINE)
@@ -198,8 +198,8 @@ def draw(first_boots: Mapping[tuple[str, str], FirstBoot]) -> None:
     """Write the picture of these, by kind of image and release: one axis for each kind."""
     boots = []
     for (kind, release), first_boot in first_boots.items():
-        place = KINDS.index(kind)
-        axis_s = place * 2 * LONGEST_S  # boots that do not overlap have axes of their own
+        rank = KINDS.index(kind)
+        axis_s = rank * 2 * MAX_BOOT_S  # boots that do not overlap have axes of their own
         for boot in first_boot.boots:
             name = f"{kind}, {release}: {boot.node}"
             boots.append(replace(boot, node=name, began=axis_s + boot.began))

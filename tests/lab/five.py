@@ -87,12 +87,12 @@ def assert_whole(machines: list[Machine]) -> str:
 
 def assert_ready(machines: list[Machine]) -> None:
     """Every agent runs and reports a ready node; else the error has what the others report."""
-    sentences = {
+    messages = {
         machine.name: cluster.status(machine).get("sentence", "no word from the agent")
         for machine in machines
         if not is_ready(machine)
     }
-    assert not sentences, sentences
+    assert not messages, messages
 
 
 def assert_owners(machines: list[Machine]) -> None:
@@ -151,11 +151,11 @@ def assert_registered(machine: Machine, server: Machine, swarm_node: str) -> Non
     assert services[service_id("nodeagent")]["Meta"]["swarm_node"] == swarm_node
 
 
-class Story:
+class EventLog:
     """Prints what happens, with the seconds since the beginning and the time of day."""
 
     def __init__(self) -> None:
         self.began = time.monotonic()
 
-    def tell(self, event: str) -> None:
+    def record(self, event: str) -> None:
         print(f"{time.monotonic() - self.began:7.1f} s  {time.strftime('%H:%M:%S')}  {event}")

@@ -144,6 +144,6 @@ def assert_without_nodeagent(made: Handmade) -> None:
             assert not cluster.inside(machine, str(path)).exists(), (machine.name, path)
 
 
-def assert_well(machine: Machine) -> None:
+def assert_healthy(machine: Machine) -> None:
     said = machine.run("nodeagent", "diagnose", "--wait=90", check=False, timeout_s=180)
     assert said.returncode == 0, said.stdout

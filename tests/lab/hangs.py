@@ -14,15 +14,15 @@ NOTICED_S = 100
 WATCHDOG_S = 60  # of nodeagent.service: whatever hangs, a round is over before that
 
 
-def sentence(machine: Machine) -> str:
+def message(machine: Machine) -> str:
     return str(cluster.status(machine).get("sentence", "no word from the agent"))
 
 
 def wait_says(machine: Machine, words: str, timeout_s: float = NOTICED_S) -> str:
-    """Return the sentence of its agent once these words are in it."""
+    """Return the message of its agent once these words are in it."""
 
     def says() -> str | Waiting:
-        said = sentence(machine)
+        said = message(machine)
         return said if words in said else Waiting(said)
 
     return wait_until(says, timeout_s, f"{machine.name} to say: {words}")

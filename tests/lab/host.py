@@ -52,7 +52,7 @@ DROPLET_PACKAGES: Mapping[str, str] = {
 
 #: Seconds between two looks of `wait_until`: short against a boot (2 s), long against a look.
 POLL_S = 0.1
-LONGEST_POLL_S = 1.0
+MAX_POLL_S = 1.0
 
 
 class LabError(Exception):
@@ -93,7 +93,7 @@ def wait_until(
             last_state = value.state if isinstance(value, Waiting) else value
             raise LabError(f"waited {timeout_s:g} s for {event}; last seen: {last_state}")
         # A question that takes long holds up what is waited for: it is asked more seldom.
-        usual_s = min(max(POLL_S, 2 * (ended - began)), LONGEST_POLL_S)
+        usual_s = min(max(POLL_S, 2 * (ended - began)), MAX_POLL_S)
         time.sleep(max(usual_s, pause_s))  # between two tries of the condition, not in its place
 
 

@@ -19,7 +19,7 @@ from tests.lab.lab import Machine
 MB = 10**6
 DISK_BYTES = 4000 * MB
 IMAGE_BYTES = 300 * MB
-PLACE = "/srv/data"
+MOUNT_POINT = "/srv/data"
 ROUND_S = 90  # two rounds of an agent at rest, and a busy box
 ON_WORKER = "--detach --network host --constraint node.role==worker --stop-signal KILL"
 
@@ -68,7 +68,7 @@ class Pair:
         """Put the next large image of `app` into the registry, and return its name."""
         name = f"app:{len(self.versions) + 1}"
         self.versions.append(self.publish(name, IMAGE_BYTES))
-        return f"{registry.PLACE}/{name}"
+        return f"{registry.ENDPOINT}/{name}"
 
     def id_of(self, image: str) -> str:
         """The id of an image on the worker; "" if it is not there."""
@@ -79,7 +79,7 @@ class Pair:
         return [digest for digest in self.versions if digest in listed]
 
     def free_bytes(self) -> int:
-        disk = os.statvfs(cluster.inside(self.worker, PLACE))
+        disk = os.statvfs(cluster.inside(self.worker, MOUNT_POINT))
         return disk.f_bavail * disk.f_frsize
 
     def wake_agent(self) -> None:
@@ -88,14 +88,14 @@ class Pair:
             self.server, "kv/nodeagent/demo/worker/wake", "-XPUT", f"-d{time.time()}"
         )
 
-    def wait_sentence(self, words: str) -> str:
+    def wait_message(self, words: str) -> str:
         self.wake_agent()
 
-        def sentence() -> str | Waiting:
+        def message() -> str | Waiting:
             said = str(cluster.status(self.worker)["steps"]["room"]["sentence"])
             return said if words in said else Waiting(said)
 
-        return wait_until(sentence, ROUND_S, f"the step room to say {words!r}")
+        return wait_until(message, ROUND_S, f"the step room to say {words!r}")
 
     def wait_judged(self, *ids: str) -> None:
         file = cluster.inside(self.worker, str(image_origins.FILE))
@@ -107,14 +107,14 @@ class Pair:
         wait_until(are_noted, ROUND_S, f"a note of {ids}")
 
     def wait_newest_judged(self) -> None:
-        self.wait_judged(self.id_of(f"{registry.PLACE}/app@{self.versions[-1]}"))
+        self.wait_judged(self.id_of(f"{registry.ENDPOINT}/app@{self.versions[-1]}"))
 
-    def wait_room(self) -> None:
-        def has_room() -> bool | Waiting:
+    def wait_free_space(self) -> None:
+        def has_free_space() -> bool | Waiting:
             return self.free_bytes() > DISK_BYTES / 6 or Waiting(cluster.status(self.worker))
 
         self.wake_agent()
-        wait_until(has_room, ROUND_S, "room on the disk")
+        wait_until(has_free_space, ROUND_S, "free space on the disk")
 
     def removals(self) -> list[str]:
         lines = self.worker.journal("nodeagent").splitlines()
@@ -128,7 +128,7 @@ def attach_disk(machine: Machine) -> None:
     run("mkfs.ext4", "-q", machine.volumes / file, timeout_s=60)
     devices = f"c! /dev/loop-control 0600 - - - 10:237\n{LOOP_DEVICES}"
     machine.write("/etc/tmpfiles.d/loop.conf", devices)
-    machine.write("/etc/fstab", f"/{file} {PLACE} ext4 loop 0 0\n")
-    machine.write(str(paths.DAEMON_JSON), json.dumps({"data-root": f"{PLACE}/docker"}))
-    containerd = f'root = "{PLACE}/containerd"\ndisabled_plugins = ["cri"]\n'
+    machine.write("/etc/fstab", f"/{file} {MOUNT_POINT} ext4 loop 0 0\n")
+    machine.write(str(paths.DAEMON_JSON), json.dumps({"data-root": f"{MOUNT_POINT}/docker"}))
+    containerd = f'root = "{MOUNT_POINT}/containerd"\ndisabled_plugins = ["cri"]\n'
     machine.write(str(data_disks.CONTAINERD_CONFIG), containerd)

@@ -44,15 +44,15 @@ def booted(
 
 
 def refused(machine: Machine) -> str:
-    """The one sentence that the bootstrap ended with; cloud-init calls the boot a failure."""
+    """The one message that the bootstrap ended with; cloud-init calls the boot a failure."""
     result = machine.wait_cloud_init()
     assert "(nodeagent)" in str(result["errors"])
     said = machine.run("cloud-init", "status", check=False)
     assert (said.returncode, said.stdout) == (1, "status: error\n")
     lines = machine.read(TOLD).splitlines()
-    (sentence,) = [line for line in lines if line.startswith("nodeagent: could not be installed")]
+    (message,) = [line for line in lines if line.startswith("nodeagent: could not be installed")]
     assert "Traceback" not in "\n".join(lines)
-    return sentence
+    return message
 
 
 def assert_nothing_is_installed(machine: Machine) -> None:

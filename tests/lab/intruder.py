@@ -3,7 +3,8 @@
     ask, as_server      one request to Consul, from a machine or from the lab's network
     foreign_consul      a Consul that no agent takes care of, with the files of a machine or without
     search              files that hold a secret, also in hexadecimal digits or in base64
-    gather, remember    write down what is in no file of a machine: logs, answers, memory
+    gather              write down what is in no file of a machine: logs and answers
+    dump_daemon_memory  write down the memory of a machine's agent and Consul
     *_secrets           the secrets that servers or workers have, by name
 
 All of it works on machines of the lab alone, and on processes in its network.
@@ -298,7 +299,7 @@ def _settings(name: str, address: str, directory: Path) -> dict[str, Any]:
 
 
 def _membership(machine: Machine, directory: Path) -> dict[str, Any]:
-    """What a Consul needs beside that to join the cluster as this machine could.
+    """What a Consul needs in addition to join the cluster as this machine could.
 
     The machine's certificates are copied into `directory`.
     """
@@ -385,8 +386,8 @@ def _in_base64(part: bytes) -> set[bytes]:
     return forms
 
 
-def search(secrets: Mapping[str, bytes], *places: Path) -> dict[str, set[str]]:
-    """Look for secrets, by name, in all files below `places`.
+def search(secrets: Mapping[str, bytes], *directories: Path) -> dict[str, set[str]]:
+    """Look for secrets, by name, in all files below `directories`.
 
     Returns the names of the secrets that are in a file in any of their `disguises`, by its path;
     files without any are left out. Raises `LabError` if a file cannot be read.
@@ -400,7 +401,7 @@ def search(secrets: Mapping[str, bytes], *places: Path) -> dict[str, set[str]]:
         grep = host.run(
             *("env", "LC_ALL=C", "grep", "-rlaFZ", "--devices=skip", "--exclude-dir=netns"),
             *("-f", patterns.name, "--"),
-            *places,
+            *directories,
             check=False,
             timeout_s=300,
         )
@@ -557,7 +558,7 @@ def gather(machine: Machine, tokens: tuple[str, ...], to: Path) -> None:
     collect(to, texts)
 
 
-def remember(machine: Machine, to: Path) -> None:
+def dump_daemon_memory(machine: Machine, to: Path) -> None:
     """Write the memory of the machine's agent and of its Consul into the new directory `to`."""
     to.mkdir(parents=True)
     command_lines = processes(machine)

@@ -6,7 +6,7 @@ from nodeagent import paths
 from tests.lab.lab import Machine
 
 # All that listens, and on which address: "*" is any, "-" none but the machine itself.
-EVERYWHERE = {
+ON_ALL_NODES = {
     ("tcp", "-", 53, "systemd-resolve"),
     ("udp", "-", 53, "systemd-resolve"),
     ("tcp", "*", 5355, "systemd-resolve"),  # LLMNR; the distribution's
@@ -22,8 +22,8 @@ EVERYWHERE = {
     ("udp", "*", 4789, ""),  # the kernel's VXLAN
 }
 LISTENERS = {
-    "worker": EVERYWHERE,
-    "server": EVERYWHERE
+    "worker": ON_ALL_NODES,
+    "server": ON_ALL_NODES
     | {
         ("tcp", "cluster", 8300, "consul"),
         ("tcp", "cluster", 2377, "dockerd"),

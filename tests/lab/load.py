@@ -60,14 +60,14 @@ def processor_s(machine: Machine, pid: int) -> float:
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
-def pictures_percent(machine: Machine) -> float:
-    """What pictures take of one processor in a day in which nothing changes."""
+def snapshots_percent(machine: Machine) -> float:
+    """What snapshots take of one processor in a day in which nothing changes."""
 
     def processor_time_s(verb: str) -> float:
         timed = f"TIMEFORMAT='%U %S'; time nodeagent {verb}"
         return sum(map(float, machine.run("bash", "-c", timed, timeout_s=120).stderr.split()))
 
-    with_checks_s = processor_time_s("changes --remember")
+    with_checks_s = processor_time_s("changes --record-baseline")
     without_s = processor_time_s("record-baseline")
     return 100 * (with_checks_s + (DAY_S / baseline_timer.MAX_INTERVAL_S - 1) * without_s) / DAY_S
 

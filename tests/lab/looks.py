@@ -23,7 +23,7 @@ class Looks:
     name: str
     #: How often each outcome was said.
     outcomes: Counter[str] = field(default_factory=Counter)
-    #: The sentences of all that was neither well nor on its way, with their times.
+    #: The messages of all that was neither healthy nor converging, with their times.
     blamed: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:

@@ -91,14 +91,14 @@ def voters(server: Machine) -> list[str]:
     return sorted(each["Node"] for each in found if each["Voter"])
 
 
-def sentence(machine: Machine) -> str:
+def message(machine: Machine) -> str:
     """What the step says."""
     return str(cluster.status(machine)["steps"]["members"]["sentence"])
 
 
 def no_trace(server: Machine, name: str) -> bool | Waiting:
     found = traces(server, name)
-    return Waiting(f"{found}; {sentence(server)}") if found else True
+    return Waiting(f"{found}; {message(server)}") if found else True
 
 
 def alone_in_the_swarm(server: Machine, machine: Machine) -> bool | Waiting:
@@ -107,7 +107,7 @@ def alone_in_the_swarm(server: Machine, machine: Machine) -> bool | Waiting:
     wanted = [(cluster.swarm(machine)["NodeID"], "Ready")]
     if [(row["ID"], row["Status"]) for row in rows] == wanted:
         return True
-    return Waiting(f"{sentence(server)}; {rows}")
+    return Waiting(f"{message(server)}; {rows}")
 
 
 def assert_has_left(machine: Machine) -> None:

@@ -40,7 +40,7 @@ def set_mtu(machine: Machine, mtu: int) -> None:
     machine.write("/etc/systemd/system/docker.service.d/uncut.conf", uncut)
 
 
-def fetched(server: Any, client: Any, network: str, *options: str, patience_s: int = 60) -> int:
+def fetched(server: Any, client: Any, network: str, *options: str, timeout_s: int = 60) -> int:
     """Return how many bytes of the file a container on one node gets from one on another."""
     for machine in (server, client):
         machine.sh(f"curl -sSf {server.lab.serve(images.box_archive())} | docker load")
@@ -55,7 +55,7 @@ def fetched(server: Any, client: Any, network: str, *options: str, patience_s: i
             machine.sh(f"docker start {name} || docker start {name}", timeout_s=120)
         is_up = f"until nc -w 1 {network} 80 -e true; do sleep 0.2; done"
         fetch = f"timeout 60 sh -c '{is_up}' && echo up && "
-        fetch += f"timeout {patience_s} wget -qO- {network}/file | wc -c"
+        fetch += f"timeout {timeout_s} wget -qO- {network}/file | wc -c"
         run = ("docker", "exec", "client", "sh", "-c", fetch)
         up, size = client.run(*run, timeout_s=240).stdout.split()
         assert up == "up", "small packets arrive in any case"

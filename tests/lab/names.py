@@ -20,7 +20,7 @@ OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_WRONG = "outside.example", "203.0.113.80", "no
 
 # Networks of containers, with their drivers; "" is the default bridge.
 NETWORKS = {"bridge": "", "named-bridge": "bridge", "named-overlay": "overlay --attachable"}
-PLACES = ("host", *NETWORKS)
+ORIGINS = ("host", *NETWORKS)
 
 # glibc's resolver, which programs use: busybox has none, and its nslookup asks one server at most.
 # The error for "no such name" (-2) is not the one for "nobody answers" (-3).
@@ -56,17 +56,17 @@ OWNERS = f"# the owner's\r\n\nsearch example\nnameserver {GATEWAY}\noptions time
 
 @dataclass(frozen=True)
 class Heard:
-    """What a place was told, and how long the slowest answer took."""
+    """What the host or a container was told, and how long the slowest answer took."""
 
     said: Mapping[str, object]
     slowest_s: float
 
 
-def words_in(place: str) -> str:
+def words_in(origin: str) -> str:
     """What puts a command of the machine's into a container's network, with its resolv.conf."""
-    if place == "host":
+    if origin == "host":
         return ""
-    look = f"docker inspect -f '{{{{.State.Pid}}}} {{{{.ResolvConfPath}}}}' box-{place}"
+    look = f"docker inspect -f '{{{{.State.Pid}}}} {{{{.ResolvConfPath}}}}' box-{origin}"
     return (
         f"set -- $({look}); "
         'nsenter --net=/proc/$1/ns/net unshare --mount sh -c "mount --bind $2 /etc/resolv.conf; '
@@ -83,25 +83,25 @@ def wait_running(machine: Machine, container: str) -> None:
     wait_until(runs, 90, f"{container} to run")
 
 
-def run_in(machine: Machine, place: str, *command: str) -> str:
-    before = words_in(place)
+def run_in(machine: Machine, origin: str, *command: str) -> str:
+    before = words_in(origin)
     words = shlex.join(command)
     if before:
-        wait_running(machine, f"box-{place}")
+        wait_running(machine, f"box-{origin}")
         escaped = words.replace("\\", "\\\\").replace('"', '\\"').replace("$", "\\$")
         return machine.sh(f'{before}{escaped}"', timeout_s=60)
     return machine.sh(words, timeout_s=60)
 
 
-def ask(machine: Machine, place: str, *names: str) -> Heard:
-    said = json.loads(run_in(machine, place, "python3", "-I", "-c", ASK, *names))
+def ask(machine: Machine, origin: str, *names: str) -> Heard:
+    said = json.loads(run_in(machine, origin, "python3", "-I", "-c", ASK, *names))
     return Heard(
         {name: what for name, (what, _) in said.items()}, max(took for _, took in said.values())
     )
 
 
-def srv(machine: Machine, place: str) -> str:
-    return run_in(machine, place, "dig", "+short", "+tries=1", "SRV", CONSUL)
+def srv(machine: Machine, origin: str) -> str:
+    return run_in(machine, origin, "dig", "+short", "+tries=1", "SRV", CONSUL)
 
 
 def start_containers(machine: Machine) -> None:
@@ -112,15 +112,15 @@ def start_containers(machine: Machine) -> None:
 
 
 def assert_all_resolve(machine: Machine) -> None:
-    heard = {place: ask(machine, place, *KNOWN) for place in PLACES}
-    assert {place: each.said for place, each in heard.items()} == dict.fromkeys(PLACES, KNOWN)
-    records = {place: srv(machine, place) for place in PLACES}
+    heard = {origin: ask(machine, origin, *KNOWN) for origin in ORIGINS}
+    assert {origin: each.said for origin, each in heard.items()} == dict.fromkeys(ORIGINS, KNOWN)
+    records = {origin: srv(machine, origin) for origin in ORIGINS}
     wanted = "1 1 8300 server1.node.lab.consul."
-    assert records == dict.fromkeys(PLACES, wanted)
+    assert records == dict.fromkeys(ORIGINS, wanted)
     for network in NETWORKS:  # and with a program of the container's own
         said = machine.run("docker", "exec", f"box-{network}", "nslookup", CONSUL, check=False)
         assert f"Address: {SERVER}" in said.stdout, said
-    slowest = {place: f"{each.slowest_s * 1000:.0f} ms" for place, each in heard.items()}
+    slowest = {origin: f"{each.slowest_s * 1000:.0f} ms" for origin, each in heard.items()}
     print(f"slowest answer on {machine.name}: {slowest}")
 
 
@@ -128,13 +128,13 @@ def assert_outside_resolves_without_consul(machine: Machine) -> None:
     machine.run("systemctl", "stop", "nodeagent")
     try:
         machine.run("systemctl", "stop", paths.CONSUL_UNIT, timeout_s=60)
-        for place in PLACES:
-            heard = ask(machine, place, OUTSIDE, OUTSIDE_WRONG)
-            assert heard.said == {OUTSIDE: [OUTSIDE_ADDRESS], OUTSIDE_WRONG: "no such name"}, place
-            assert heard.slowest_s < 1, place
+        for origin in ORIGINS:
+            heard = ask(machine, origin, OUTSIDE, OUTSIDE_WRONG)
+            assert heard.said == {OUTSIDE: [OUTSIDE_ADDRESS], OUTSIDE_WRONG: "no such name"}, origin
+            assert heard.slowest_s < 1, origin
             assert CONSUL not in {
-                name for name, said in ask(machine, place, CONSUL).said.items() if said == [SERVER]
-            }, "Consul is down, or so it was meant"
+                name for name, said in ask(machine, origin, CONSUL).said.items() if said == [SERVER]
+            }, "Consul is down, or so it was intended"
     finally:
         machine.run("systemctl", "start", "nodeagent")
     cluster.wait_ready([machine])
@@ -147,7 +147,7 @@ def assert_a_removed_interface_comes_back(machine: Machine) -> None:
     assert_all_resolve(machine)
 
 
-def dns_sentence(machine: Machine) -> str:
+def dns_message(machine: Machine) -> str:
     return str(cluster.status(machine)["steps"]["dns"]["sentence"])
 
 

@@ -21,7 +21,7 @@ from tests.lab.lab import Lab, Machine
 from tests.lab.owners_outside import ADDRESS, MIRROR, PACKAGES
 from tests.lab.owners_server import SYSLOG_PORT
 
-PLACES = {"server-o1": "10.10.6.71", "worker-o1": "10.10.6.72"}
+ADDRESSES = {"server-o1": "10.10.6.71", "worker-o1": "10.10.6.72"}
 ROLES = ("server", "worker")
 IMAGE = images.BOX_IMAGE
 NFTABLES = repositories.NFTABLES
@@ -107,7 +107,7 @@ wait
 """
 
 #: Where a script runs: on the node in question, on the server, or on the owner's servers outside.
-Place = Literal["node", "manager", "outside"]
+RunsOn = Literal["node", "manager", "outside"]
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,7 @@ class Proof:
 
     name: str
     script: str
-    place: Place = "node"
+    runs_on: RunsOn = "node"
 
 
 def port_answers(port: int) -> Proof:
@@ -204,7 +204,7 @@ class Node:
         return f"queue-{self.role}"
 
     def shell(
-        self, script: str, place: Place = "node", timeout_s: float = 60
+        self, script: str, runs_on: RunsOn = "node", timeout_s: float = 60
     ) -> CompletedProcess[str]:
         """Run a script, whatever fails in it; it has the variables that are set here."""
         variables = (
@@ -212,16 +212,16 @@ class Node:
             f"queue={self.queue} peers_queue=queue-{self.peer.name.partition('-')[0]}\n"
         )
         command = ("sh", "-c", variables + script)
-        if place == "outside":
+        if runs_on == "outside":
             lab = self.machine.lab
             inside = ("env", f"--chdir={owners_outside.directory(lab)}")
             return lab.run(*inside, *command, check=False, timeout_s=timeout_s)
-        is_for_peer = place == "manager" and self.role == "worker"
+        is_for_peer = runs_on == "manager" and self.role == "worker"
         machine = self.peer if is_for_peer else self.machine
         return machine.run(*command, check=False, timeout_s=timeout_s, input="")
 
     def passes(self, proof: Proof) -> bool:
-        return self.shell(proof.script, proof.place).returncode == 0
+        return self.shell(proof.script, proof.runs_on).returncode == 0
 
     def wait_working(self, timeout_s: float, *more: Proof) -> None:
         """Return when each of `PROOFS` and of these has passed; else `LabError`."""
@@ -230,7 +230,9 @@ class Node:
         def has_all_passed() -> bool | Waiting:
             with ThreadPoolExecutor(4) as pool:
                 passed = list(pool.map(self.passes, left))
-            left[:] = [proof for proof, is_well in zip(left, passed, strict=True) if not is_well]
+            left[:] = [
+                proof for proof, is_healthy in zip(left, passed, strict=True) if not is_healthy
+            ]
             return Waiting(", ".join(proof.name for proof in left)) if left else True
 
         wait_until(has_all_passed, timeout_s, f"all to work on {self.machine.name}")
@@ -258,11 +260,11 @@ def furnished(lab: Lab) -> Iterator[list[Machine]]:
 
 
 def renew(lab: Lab, pair: list[Machine]) -> None:
-    """Put new machines in the place of these."""
+    """Put new machines in place of these."""
     for machine in pair:
         machine.destroy()
-    file = cluster.cluster_file(lab, servers=1, join=cluster.servers_of(PLACES))
-    pair[:] = cluster.make(lab, file, PLACES)
+    file = cluster.cluster_file(lab, servers=1, join=cluster.servers_of(ADDRESSES))
+    pair[:] = cluster.make(lab, file, ADDRESSES)
     for machine in pair:
         _prepare(machine)
         machine.boot()

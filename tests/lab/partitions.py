@@ -22,9 +22,9 @@ def wait_honest(machines: Iterable[Machine]) -> dict[str, str]:
 
     def honest() -> dict[str, str] | Waiting:
         said = {machine.name: cluster.status(machine) for machine in machines}
-        sentences = {name: str(each.get("sentence")) for name, each in said.items()}
+        messages = {name: str(each.get("sentence")) for name, each in said.items()}
         believe = [name for name, each in said.items() if each.get("state") == "ready"]
-        return Waiting(sentences) if believe else sentences
+        return Waiting(messages) if believe else messages
 
     return wait_until(honest, NOTICED_S, "those cut off to notice it")
 
@@ -78,8 +78,8 @@ def assert_partition_heals(four: list[Machine], who: str) -> None:
     try:
         # Two of three servers gone, nobody has a quorum, and nobody says that it has.
         told = wait_honest(four if who == "two" else cut)
-        for name, sentence in told.items():
-            assert any(words in sentence for words in TELLS), (name, sentence)
+        for name, message in told.items():
+            assert any(words in message for words in TELLS), (name, message)
         mark = f"cut-{who}"
         for machine in cut:
             if machine is not four[3]:

@@ -19,8 +19,8 @@ from nodeagent.machine.adapters.pki import LocalPki
 from tests.lab import host, images
 from tests.lab.lab import GATEWAY, Lab, Machine
 
-PLACE = f"{GATEWAY}:5443"
-CONSUL = f"{PLACE}/consul:1"
+ENDPOINT = f"{GATEWAY}:5443"
+CONSUL = f"{ENDPOINT}/consul:1"
 ACCOUNT = "node:a-canary"
 _SUITE = "bookworm"
 _OCI = "application/vnd.oci.image"
@@ -60,7 +60,7 @@ def started(lab: Lab, directory: Path, *, is_open: bool = False) -> Iterator[Pat
     config = {
         "version": 0.1,
         "storage": {"filesystem": {"rootdirectory": str(directory / "images")}},
-        "http": {"addr": PLACE, "tls": {"certificate": str(keys), "key": str(keys)}},
+        "http": {"addr": ENDPOINT, "tls": {"certificate": str(keys), "key": str(keys)}},
     }
     if not is_open:
         config["auth"] = accounts(directory)
@@ -68,7 +68,7 @@ def started(lab: Lab, directory: Path, *, is_open: bool = False) -> Iterator[Pat
     file.write_text(json.dumps(config), "utf-8")
 
     def listens(_pid: int) -> bool:
-        url = f"https://{PLACE}/v2/"
+        url = f"https://{ENDPOINT}/v2/"
         return lab.run("curl", "-s", "--cacert", authority, url, check=False).returncode == 0
 
     lab.start("registry", program(), "serve", file, listens=listens)
@@ -80,7 +80,7 @@ def started(lab: Lab, directory: Path, *, is_open: bool = False) -> Iterator[Pat
 
 def trust(machine: Machine, authority: Path) -> None:
     """Have the Engines of a machine, which is off, believe the registry."""
-    directory = machine.root / "etc/docker/certs.d" / PLACE
+    directory = machine.root / "etc/docker/certs.d" / ENDPOINT
     directory.mkdir(parents=True, exist_ok=True)
     shutil.copy(authority, directory / "ca.crt")
 
@@ -125,8 +125,8 @@ def put_large(directory: Path, name: str, size_bytes: int) -> str:
     [box] = json.loads(contents["manifest.json"])
     config = json.loads(contents[box["Config"]])
 
-    def link(place: str, digest: str) -> None:
-        file = top / "repositories" / repository / place / "link"
+    def link(subpath: str, digest: str) -> None:
+        file = top / "repositories" / repository / subpath / "link"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(digest, "utf-8")
 
@@ -139,8 +139,8 @@ def put_large(directory: Path, name: str, size_bytes: int) -> str:
         if not file.exists():
             file.write_bytes(content)
             os.truncate(file, len(content) + zeros)
-        place = "_manifests/revisions" if kind.startswith("manifest") else "_layers"
-        link(f"{place}/sha256/{digits}", f"sha256:{digits}")
+        subpath = "_manifests/revisions" if kind.startswith("manifest") else "_layers"
+        link(f"{subpath}/sha256/{digits}", f"sha256:{digits}")
         size = len(content) + zeros
         return {"mediaType": f"{_OCI}.{kind}", "digest": f"sha256:{digits}", "size": size}
 

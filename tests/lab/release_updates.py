@@ -12,7 +12,7 @@ from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tools.release_page import INSTALL_LINE
 
-LONGEST_S = 500  # for all nodes to have had their turns
+MAX_ROLLOUT_S = 500  # for all nodes to have been updated
 
 
 def install_by_the_line(lab: Lab, node: Machine) -> None:
@@ -45,6 +45,6 @@ def wait_one_build(nodes: list[Machine]) -> None:
         listed = json.loads(nodes[0].sh("nodeagent status --cluster --json", check=False))["nodes"]
         return {node["build"] for node in listed} == {build} or Waiting(listed)
 
-    wait_until(do_all_run_it, LONGEST_S, "all nodes to have the new release")
+    wait_until(do_all_run_it, MAX_ROLLOUT_S, "all nodes to have the new release")
     cluster.wait_ready(nodes)
     wait_until(are_all_listed_with_it, 90, "all nodes to name the build")

@@ -32,7 +32,7 @@ printf '[Service]\\nExecStart=\\nExecStart=/bin/false\\n' \\
 systemctl daemon-reload
 systemctl restart docker || :
 """
-MEND_ENGINE = """
+REPAIR_ENGINE = """
 rm -f /etc/systemd/system/docker.service.d/broken.conf
 systemctl daemon-reload
 systemctl reset-failed docker || :

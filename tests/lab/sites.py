@@ -41,9 +41,9 @@ class Site:
     def servers(self) -> list[Machine]:
         return [machine for machine in self.all if machine.name.startswith("server")]
 
-    def user_data(self, places: Mapping[str, str], *options: str) -> str:
+    def user_data(self, addresses: Mapping[str, str], *options: str) -> str:
         """Have the program write it for these machines; return what it says on stderr."""
-        servers = cluster.servers_of(places)
+        servers = cluster.servers_of(addresses)
         release = self.release or cluster.release()
         agent = releases.source(self.lab, release)
         usual = {"join": servers, "servers": len(servers), "agent": agent}
@@ -58,10 +58,10 @@ class Site:
         assert said.returncode == 0, said.stderr
         return said.stderr
 
-    def make(self, places: Mapping[str, str]) -> list[Machine]:
+    def make(self, addresses: Mapping[str, str]) -> list[Machine]:
         """Make machines from the last user-data, and leave them off."""
         made = []
-        for name, address in places.items():
+        for name, address in addresses.items():
             role = "server" if name.startswith("server") else "worker"
             user_data = (self.directory / f"{role}.yaml").read_text("utf-8")
             made.append(
@@ -70,10 +70,10 @@ class Site:
             self.machines[name] = made[-1]
         return made
 
-    def begin(self, places: Mapping[str, str]) -> None:
+    def begin(self, addresses: Mapping[str, str]) -> None:
         """Make a new cluster."""
-        self.user_data(places)
-        self.boot(self.make(places))
+        self.user_data(addresses)
+        self.boot(self.make(addresses))
         cluster.wait_ready(self.machines.values(), 400)
 
     def add(self, name: str, address: str) -> Machine:
@@ -83,12 +83,12 @@ class Site:
         cluster.wait_ready([machine])
         return machine
 
-    def to_restore(self, backup: Path, places: Mapping[str, str]) -> list[Machine]:
+    def to_restore(self, backup: Path, addresses: Mapping[str, str]) -> list[Machine]:
         """Make machines that bring the cluster back, and leave them off."""
         self.keys["restore"] = {"archive": self.lab.serve(backup, backup.name)}
-        said = self.user_data(places, "--restore", str(backup))
+        said = self.user_data(addresses, "--restore", str(backup))
         assert f"backup of cluster {self.keys.get('cluster', 'demo')}, from 20" in said
-        return self.make(places)
+        return self.make(addresses)
 
     def boot(self, machines: list[Machine]) -> None:
         for machine in machines:

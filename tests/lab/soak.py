@@ -29,9 +29,9 @@ PORT = 8080  # of the service
 #: Options by which its containers are reached: through the Engine, or on the host's own network.
 PUBLISHED = f"--publish mode=host,target={PORT},published={PORT}"
 #: The second is for Engines that are killed: one that forgets a container just then may keep the
-#: port that it published for it (moby issue 25981), which `diagnose` names and no agent mends.
+#: port that it published for it (moby issue 25981), which `diagnose` names and no agent repairs.
 ON_THE_HOST = "--network host"
-LONGEST_AWAY_S = 25.0  # of a machine without power or network
+MAX_AWAY_S = 25.0  # of a machine without power or network
 PAUSES_S = (1.0, 8.0)  # the shortest and the longest between two events
 EVERYBODY = "everybody"
 
@@ -178,13 +178,17 @@ class Soak:
             self.chance.shuffle(self._deck)
         kind = self._deck.pop()
         # Drawn for all machines in any case, so that the same seed always gives the same events.
-        away_s = {machine.name: self.chance.uniform(1, LONGEST_AWAY_S) for machine in self.machines}
+        away_s = {machine.name: self.chance.uniform(1, MAX_AWAY_S) for machine in self.machines}
         if kind.is_for_all:
             chosen = [machine for machine in self.machines if not self._is_away(machine)]
             self.tell(f"{EVERYBODY}: {kind.name}")
         else:
             chosen = [self.chance.choice(self.machines)]
-            wait_until(lambda: self._can_be_hit(chosen[0], kind), 300, f"{chosen[0].name}'s turn")
+            wait_until(
+                lambda: self._can_be_hit(chosen[0], kind),
+                300,
+                f"{chosen[0].name} to be ready for an event",
+            )
         for machine in chosen:
             self._begin(kind, machine, away_s[machine.name])
 
@@ -218,7 +222,7 @@ class Soak:
     def _can_be_hit(self, machine: Machine, kind: Kind) -> bool | Waiting:
         """Whether this event may begin on this machine now.
 
-        The machine must not be away, and a server only has its turn when all others are well: the
+        The machine must not be away, and a server is only hit when all others are healthy: the
         cluster has to keep its majority.
         """
         self._wait(time.monotonic())  # which ends what is due
@@ -229,10 +233,10 @@ class Soak:
         if machine not in five.servers(self.machines):
             return True
         others = [server for server in five.servers(self.machines) if server is not machine]
-        ill = [server.name for server in others if not self._is_well(server)]
-        return Waiting(f"not well: {ill}") if ill else True
+        ill = [server.name for server in others if not self._is_healthy(server)]
+        return Waiting(f"not healthy: {ill}") if ill else True
 
-    def _is_well(self, machine: Machine) -> bool:
+    def _is_healthy(self, machine: Machine) -> bool:
         """Whether a machine is ready again, and was given time to notice its last event."""
         rested = time.monotonic() - self._hit.get(machine.name, 0.0) > max(PAUSES_S)
         return rested and not self._is_away(machine) and five.is_ready(machine)
@@ -263,8 +267,8 @@ class Client:
         self._end.touch()
         self._thread.join()
 
-    def tell(self, began: float) -> str:
-        """What it has counted, as a sentence with times since `began` (of `time.monotonic`)."""
+    def summary(self, began: float) -> str:
+        """What it has counted, as a message with times since `began` (of `time.monotonic`)."""
         counts = self.said
         longest = ", ".join(f"{gap:.1f} s at {at - began:.0f} s" for gap, at in counts["longest"])
         return (

@@ -25,7 +25,7 @@ from tests.lab.intruder import (
 from tests.lab.lab import Machine
 
 # Where our keys could be; `engine` and `images` are what containers are made of.
-PLACES = ("etc/nodeagent", "opt/nodeagent/user-data", "var/lib/cloud")
+DIRECTORIES = ("etc/nodeagent", "opt/nodeagent/user-data", "var/lib/cloud")
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ def wait_said(words: Callable[[], str], pattern: str) -> None:
 
 
 def search_worker(worker: Machine) -> Loot:
-    tops = [worker.upper / place for place in PLACES]
+    tops = [worker.upper / directory for directory in DIRECTORIES]
     tops += [cluster.inside(worker, "/run/cloud-init")]
     tops += [path for path in worker.state.iterdir() if path.name not in ("engine", "images")]
     found: set[str] = set()

@@ -31,7 +31,7 @@ def wait_due(server: Machine, machines: list[Machine], *updates: str) -> None:
 
 
 def wait_updated(machines: list[Machine], version: str) -> None:
-    """Wait until all have this "kernel", and nobody's turn is left.
+    """Wait until all have this "kernel", and no node has the update slot.
 
     Only files are read: a program that is started while its machine goes down holds that up.
     """
@@ -42,16 +42,16 @@ def wait_updated(machines: list[Machine], version: str) -> None:
         for machine in machines:
             try:
                 packages = cluster.inside(machine, "/var/lib/dpkg/status").read_text("utf-8")
-                sentence = cluster.status(machine)["steps"]["updates"]["sentence"]
+                message = cluster.status(machine)["steps"]["updates"]["sentence"]
             except (LabError, OSError, KeyError) as error:  # it is being rebooted
                 late[machine.name] = str(error)[-100:]
                 continue
             package = packages.partition(installed)[2].partition("\n\n")[0]
-            if f"\nVersion: {version}\n" not in f"{package}\n" or sentence != "none is due here":
-                late[machine.name] = sentence
+            if f"\nVersion: {version}\n" not in f"{package}\n" or message != "none is due here":
+                late[machine.name] = message
         return not late or Waiting(late)
 
-    wait_until(is_updated, ALL_S, f"{repositories.KERNEL} {version} everywhere")
+    wait_until(is_updated, ALL_S, f"{repositories.KERNEL} {version} on all nodes")
     cluster.wait_ready(machines)
 
 
@@ -59,9 +59,9 @@ def wait_stopped(machines: list[Machine], why: str) -> None:
     """Wait until all nodes say that updates have stopped, and why."""
 
     def is_told() -> bool | Waiting:
-        sentences = {machine.name: cluster.status(machine)["sentence"] for machine in machines}
-        told = [f"updates have stopped: {why}" in text for text in sentences.values()]
-        return all(told) or Waiting(sentences)
+        messages = {machine.name: cluster.status(machine)["sentence"] for machine in machines}
+        told = [f"updates have stopped: {why}" in text for text in messages.values()]
+        return all(told) or Waiting(messages)
 
     wait_until(is_told, 300, "all nodes to say why")
 
@@ -70,15 +70,15 @@ def version(machine: Machine, package: str) -> str:
     return machine.sh(f"dpkg-query --show --showformat '${{Version}}' {package}")
 
 
-def turn(server: Machine) -> dict[str, Any]:
-    """What the servers have written of turns; there is nothing before the first one."""
+def update_slot(server: Machine) -> dict[str, Any]:
+    """What the servers have written of update slots; there is nothing before the first one."""
     text = server.sh("nodeagent consul kv get nodeagent/demo/worker/updates", check=False)
     return dict(json.loads(text or '{"number": 0}'))
 
 
-def wait_turn_over(server: Machine, after: int) -> None:
+def wait_slot_released(server: Machine, after: int) -> None:
     def is_over() -> bool | Waiting:
-        now = turn(server)
+        now = update_slot(server)
         return (now["number"] > after and not now["node"]) or Waiting(now)
 
-    wait_until(is_over, 300, "a turn to be over")
+    wait_until(is_over, 300, "an update slot to be released")

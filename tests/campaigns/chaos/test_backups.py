@@ -10,18 +10,18 @@ import pytest
 
 from nodeagent import paths
 from tests.lab import backups, cluster, sites
-from tests.lab.backups import ask_for, listed, opened, places, wait_everywhere, wait_said
+from tests.lab.backups import address_plan, ask_for, listed, opened, wait_on_all_nodes, wait_said
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab
 from tests.lab.sites import Site
 
-PLACES = places("t", 14, 3, 1)
+ADDRESSES = address_plan("t", 14, 3, 1)
 
 
 @pytest.fixture(scope="module")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with sites.site(lab, tmp_path_factory.mktemp("owner"), backups={"every": "1m"}) as made:
-        made.begin(PLACES)
+        made.begin(ADDRESSES)
         backups.deploy(made["server-t1"], "worker-t1")
         backups.wait_stack(made.machines.values(), "worker-t1")
         yield made
@@ -77,7 +77,7 @@ def test_the_power_goes_in_the_middle_of_one(site: Site) -> None:
     name = wait_until(taken_by_other, 180, "another server to take one")
     victim.boot()
     cluster.wait_ready(site.machines.values())
-    wait_everywhere(site, name)
+    wait_on_all_nodes(site, name)
     for file in cluster.inside(victim, str(paths.BACKUPS)).iterdir():
         assert opened(file).manifest.cluster == "demo"
     is_clean = f"test -e {paths.BACKUP_WORK} || echo clean"
@@ -127,7 +127,7 @@ def test_one_taken_in_a_flood_of_services_is_whole_and_restored(site: Site) -> N
         assert names == {f"flood{number}" for number in range(1, len(names) + 1)}
     site.destroy(site.machines)
 
-    [server] = site.to_restore(backup, places("u", 15, 1))
+    [server] = site.to_restore(backup, address_plan("u", 15, 1))
     server.boot()
     cluster.wait_ready([server])
     restored = server.sh("docker service ls --format '{{.Name}}' -f name=flood", timeout_s=120)

@@ -13,7 +13,7 @@ from tests.lab.classic_cluster import SYSTEM, classic_file
 from tests.lab.data_disks import (
     DATA,
     DISK,
-    PLACE,
+    MOUNT_POINT,
     attach_disk,
     away,
     disk_of,
@@ -55,15 +55,17 @@ def test_a_data_disk_that_is_away_at_boot(nodes: tuple[str, list[Machine]]) -> N
         worker.boot()
 
     step = wait_identity(workers[1], "waiting")
-    assert own(workers[1], f"/{DISK} to be mounted at {PLACE}") in step["sentence"]
+    assert own(workers[1], f"/{DISK} to be mounted at {MOUNT_POINT}") in step["sentence"]
     workers[1].run("systemctl", "stop", "disk.service")  # nobody waits any more
     for worker, file in zip(workers, ("/etc/fstab", "srv-data.mount"), strict=True):
         step = wait_identity(worker, "blocked")
-        missing = own(worker, f"the disk with this node's data is not mounted: /{DISK} at {PLACE}")
+        missing = own(
+            worker, f"the disk with this node's data is not mounted: /{DISK} at {MOUNT_POINT}"
+        )
         assert step["sentence"] == missing
         assert file in step["fix"]
         assert cluster.swarm(worker)["NodeID"] == "", "it has joined without its data"
-        assert worker.sh(f"ls -A {PLACE}") in ("", "docker"), "only the Engine writes there"
+        assert worker.sh(f"ls -A {MOUNT_POINT}") in ("", "docker"), "only the Engine writes there"
         if kind == "classic":
             containers = worker.sh(f"{SYSTEM} ps --all --format '{{{{.Names}}}}'").split()
             assert membership.JOIN not in containers
@@ -130,7 +132,7 @@ def lose_disk(server: Machine, machine: Machine) -> None:
 
 def move_data(machine: Machine, node_id: str) -> None:
     """As docs/engine.md says, and the node stays the same one."""
-    old, new = f"{PLACE}/docker", "/var/lib/docker/moved"
+    old, new = f"{MOUNT_POINT}/docker", "/var/lib/docker/moved"
     machine.sh(
         "nodeagent pause to move data; systemctl stop docker.socket docker; "
         f"cp -a {old} {new}; sed -i s:{old}:{new}: {paths.DAEMON_JSON}; "
@@ -145,7 +147,7 @@ def move_data(machine: Machine, node_id: str) -> None:
 
 
 def miss_own_state(machine: Machine) -> None:
-    """Have a node forget who it is, because that is on a disk that is away, and remember it."""
+    """Have a node forget who it is, because that is on a disk that is away, and know it again."""
     before = machine.read(str(paths.IDENTITY))
     machine.run("systemctl", "stop", paths.AGENT_UNIT, paths.CONSUL_UNIT, timeout_s=60)
     disk = machine.volumes / own(machine, "var/lib/docker/NAME-state.img")
@@ -158,7 +160,7 @@ def miss_own_state(machine: Machine) -> None:
     machine.sh(f"umount {paths.STATE}; systemctl daemon-reload; systemctl start nodeagent")
     step = wait_identity(machine, "blocked")
     assert f"is not mounted: /var/lib/docker/{disk.name} at {paths.STATE}" in step["sentence"]
-    assert machine.sh(f"ls -A {paths.STATE}") == "", "something was written below the disk's place"
+    assert machine.sh(f"ls -A {paths.STATE}") == "", "something was written below the mount point"
 
     missing_disk.rename(disk)
     machine.run("systemctl", "start", str(paths.STATE))

@@ -15,7 +15,7 @@ import yaml
 from nodeagent import paths
 from nodeagent.steps.consul.step import HUNG_S
 from tests.lab import cluster, images
-from tests.lab.hangs import NOTICED_S, answers, sentence, wait_says
+from tests.lab.hangs import NOTICED_S, answers, message, wait_says
 from tests.lab.host import Process, Waiting, run, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.partitions import can_change
@@ -51,9 +51,9 @@ def test_a_daemon_that_hangs_is_named_and_left_alone_for_a_while(
             said = list(pool.map(wait_says, hung, (words for _, words in hung.values())))
             noticed_s = time.monotonic() - began
             took = list(pool.map(answers, hung, (words for _, words in hung.values())))
-        assert "systemctl restart docker.service" in sentence(worker) or "failing" in said[1]
+        assert "systemctl restart docker.service" in message(worker) or "failing" in said[1]
         assert can_change(first, "hung") == (True, True), "two of three servers go on"
-        assert sentence(first).startswith("ready")
+        assert message(first).startswith("ready")
     finally:
         for machine, (pid, _) in hung.items():
             machine.run("kill", "-CONT", str(pid), check=False)
@@ -158,7 +158,7 @@ def test_a_full_disk_is_named_and_what_was_to_be_written_is_written_later(
     assert restarts(pair.both) == before
     with capsys.disabled():
         print(f"\n{said}; a plan took {took_s:.1f} s", end="; ")
-        print(f"ready {time.monotonic() - began:.1f} s after there was room")
+        print(f"ready {time.monotonic() - began:.1f} s after there was free space")
 
 
 def test_a_disk_that_fills_up_under_a_ready_node_is_noticed(pair: Pair) -> None:
@@ -241,7 +241,7 @@ def test_what_hangs_for_good_and_is_ours_is_started_anew(
     words = ("Consul to answer: it hangs", "the System Engine to answer: it hangs")
 
     def another(machine: Machine) -> float:
-        """Wait until something else runs in the place of what hangs; return how long it took."""
+        """Wait until something else runs in place of what hangs; return how long it took."""
 
         def pid() -> bool | Waiting:
             is_consul = machine is pair.server
@@ -312,7 +312,7 @@ def test_without_its_agent_a_node_goes_on(four: list[Machine]) -> None:
             found = checks(server, worker.name)["nodeagent"]
             return found["Status"] == "critical" or Waiting(found)
 
-        wait_until(silent, 180, "its check to say that nobody vouches for it")
+        wait_until(silent, 180, "its check to say that nobody updates its TTL")
         assert memberships(server, worker.name) == before
         assert started(worker) == ran
         assert checks(server, worker.name)[""]["Status"] == "passing", "Consul itself is there"

@@ -130,7 +130,7 @@ def kill_at_random(machine: Machine, chance: random.Random, kills: int) -> list[
 
 
 def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
-    story, before = five.Story(), five.wait_whole(crew)
+    event_log, before = five.EventLog(), five.wait_whole(crew)
     chances = {machine.name: random.Random(f"{SEED} {machine.name}") for machine in crew}
     pairs = [(crew[number % 3], crew[3]) for number in range(KILLS)]
     found: list[str] = []
@@ -142,7 +142,7 @@ def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
             chance = chances[machine.name]
             work = give_work(machine, chance)
             killed = kill_at_random(machine, chance, 3)
-            story.tell(f"{machine.name}: killed at work in {killed} after {work}")
+            event_log.record(f"{machine.name}: killed at work in {killed} after {work}")
             return killed
 
         with ThreadPoolExecutor(2) as pool:
@@ -150,7 +150,7 @@ def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
                 found += killed
         assert five.wait_whole(crew) == before
         five.assert_owners(crew)
-        story.tell("whole again")
+        event_log.record("whole again")
     at_work = sum(each != "-" for each in found)
     print(f"{len(found)} kills, {at_work} of them at work: one Swarm, nothing doubled, {before}")
     assert at_work, "no kill met an agent at work: the test sees nothing"
@@ -158,7 +158,7 @@ def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
 
 def test_machines_killed_at_random_instants(crew: list[Machine]) -> None:
     """A server and the worker lose power while their agents work, and once more on their way up."""
-    story, before = five.Story(), five.wait_whole(crew)
+    event_log, before = five.EventLog(), five.wait_whole(crew)
     chance = random.Random(SEED)
     for number in range(MACHINE_ROUNDS):
         for machine in (crew[number % 3], crew[3]):
@@ -168,10 +168,12 @@ def test_machines_killed_at_random_instants(crew: list[Machine]) -> None:
                 wait_s(seconds)
                 machine.kill()
                 machine.boot()
-            story.tell(f"{machine.name}: killed after {work}, and {seconds:.1f} s after its boot")
+            event_log.record(
+                f"{machine.name}: killed after {work}, and {seconds:.1f} s after its boot"
+            )
         assert five.wait_whole(crew) == before
         five.assert_owners(crew)
-        story.tell("whole again")
+        event_log.record("whole again")
 
 
 DRIVER = "/srv/driver"

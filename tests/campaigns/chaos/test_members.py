@@ -15,7 +15,7 @@ from nodeagent import paths
 from tests.lab import cluster
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
-from tests.lab.membership import alone_in_the_swarm, entries, no_trace, sentence, traces, voters
+from tests.lab.membership import alone_in_the_swarm, entries, message, no_trace, traces, voters
 
 NODES = {
     "server-m1": "10.10.2.11",
@@ -62,7 +62,7 @@ def noted(server: Machine, name: str) -> bool | Waiting:
     try:
         return bool(cluster.consul_kv(server, f"gone/{name}"))
     except LabError:
-        return Waiting(sentence(server))
+        return Waiting(message(server))
 
 
 def test_the_dead_are_reaped_the_new_replace_them_and_who_is_off_for_a_while_stays(
@@ -81,7 +81,7 @@ def test_the_dead_are_reaped_the_new_replace_them_and_who_is_off_for_a_while_sta
     dead.kill()
     wait_until(lambda: noted(first, away.name), TIMEOUT_S, "the worker that is off to be noted")
     wait_until(lambda: noted(first, dead.name), TIMEOUT_S, "the dead worker to be noted")
-    say(f"noted: {sentence(first)}")
+    say(f"noted: {message(first)}")
     away.boot()
     again = rebuild(lab, nodes, "server-m3")
     cluster.wait_ready([again, away], TIMEOUT_S)
@@ -132,7 +132,7 @@ def test_who_was_removed_joins_again_and_has_its_labels_there(nodes: Nodes) -> N
         try:
             return "drain" in cluster.consul_kv(first, f"swarm/places/{worker.name}")
         except LabError:
-            return Waiting(sentence(first))
+            return Waiting(message(first))
 
     wait_until(is_noted, TIMEOUT_S, "its label and its availability to be noted")
     first.sh(f"docker node rm --force {old}")
@@ -201,7 +201,7 @@ def test_an_engine_that_has_the_name_of_another_node_gets_its_own(nodes: Nodes) 
     for machine in wrong:
         wait_until(functools.partial(says, machine), 120, f"{machine.name} to notice it")
         assert not each_is_listed_once()
-        # The agent has begun to count, and its patience is not what is tried here.
+        # The agent has begun to count, and its grace period is not what is tried here.
         machine.sh(f"sed -i 's/^[0-9]*/0/' {paths.HOSTNAME_MISMATCH}")
     wait_until(each_is_listed_once, TIMEOUT_S, "each node to have its own name")
     cluster.wait_ready(nodes.values(), TIMEOUT_S)
@@ -213,20 +213,18 @@ def edit(machine: Machine, **changes: object) -> None:
     machine.write(str(paths.SPEC), yaml.safe_dump(spec), 0o600)
 
 
-def test_a_server_in_whose_place_another_came_counts_no_more_until_it_is_back(
-    lab: Lab, nodes: Nodes
-) -> None:
+def test_a_server_that_was_replaced_counts_no_more_until_it_is_back(lab: Lab, nodes: Nodes) -> None:
     """Else those that were replaced are soon a majority of the Swarm's managers."""
     first, away = nodes["server-m1"], nodes["server-m2"]
-    patient = {"after": "24h"}
+    long_grace = {"after": "24h"}
     for name in ("server-m1", "server-m2", "server-m3"):
-        edit(nodes[name], reaper=patient)
-    [new] = cluster.make(lab, members_file(lab, reaper=patient), {"server-m4": "10.10.2.14"})
+        edit(nodes[name], reaper=long_grace)
+    [new] = cluster.make(lab, members_file(lab, reaper=long_grace), {"server-m4": "10.10.2.14"})
 
     def role(wanted: str) -> bool | Waiting:
         rows = entries(first, away.name)
         return [row["ManagerStatus"] for row in rows] == [wanted] or Waiting(
-            f"{sentence(first)}; {rows}"
+            f"{message(first)}; {rows}"
         )
 
     away.kill()

@@ -33,8 +33,8 @@ class World:
     def __getitem__(self, name: str) -> Machine:
         return self.machines[name]
 
-    def boot(self, places: dict[str, str]) -> None:
-        for machine in cluster.make(self.lab, self.file, places):
+    def boot(self, addresses: dict[str, str]) -> None:
+        for machine in cluster.make(self.lab, self.file, addresses):
             self.machines[machine.name] = machine
             machine.boot()
 

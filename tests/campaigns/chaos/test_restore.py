@@ -20,7 +20,7 @@ from nodeagent.machine import protobuf
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools
 from nodeagent.machine.adapters.pki import LocalPki
 from tests.lab import backups, cluster, sites
-from tests.lab.backups import KEPT, places
+from tests.lab.backups import KEPT, address_plan
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 
@@ -50,7 +50,7 @@ def test_all_five_are_lost_and_then_the_servers(
             assert cluster.ask_consul(machines[0], "kv/owner?raw") == "kept"
             backups.wait_members(machines[0], site.machines)
 
-        site.begin(places("a", 7, 3, 2))
+        site.begin(address_plan("a", 7, 3, 2))
         first = site["server-a1"]
         swarm_id = cluster.swarm(first)["Cluster"]["ID"]
         first.sh("docker node update --label-add zone=east server-a3")
@@ -60,7 +60,7 @@ def test_all_five_are_lost_and_then_the_servers(
         backup = site.take_away(site["server-a2"])
 
         site.destroy(site.machines)
-        restore(backup, places("b", 8, 3, 2), "worker-b2")
+        restore(backup, address_plan("b", 8, 3, 2), "worker-b2")
         expected = {"server-b3": {"zone": "east"}, "worker-b2": {"disk": "fast"}}
         assert backups.labels(site["server-b1"]) == expected
 
@@ -70,8 +70,8 @@ def test_all_five_are_lost_and_then_the_servers(
 
         before = containers()
         backup = site.take_away(site["server-b1"])
-        site.destroy(places("b", 8, 3))
-        restore(backup, places("c", 9, 3), "worker-b2")
+        site.destroy(address_plan("b", 8, 3))
+        restore(backup, address_plan("c", 9, 3), "worker-b2")
         assert containers() == before
         expected = {"server-c3": {"zone": "east"}, "worker-b2": {"disk": "fast"}}
         assert backups.labels(site["server-c1"]) == expected
@@ -101,7 +101,7 @@ def wait_stopped(machine: Machine) -> None:
 def test_killed_after_every_change_under_the_old_names(lab: Lab, tmp_path: Path) -> None:
     """One worker survives, and one is replaced. The backup is older than the last service."""
     with sites.site(lab, tmp_path) as site:
-        site.begin(places("k", 10, 1, 2))
+        site.begin(address_plan("k", 10, 1, 2))
         backups.deploy(site["server-k1"], "worker-k2")
         backups.wait_stack(site.machines.values(), "worker-k2")
         backup = site.take_away(site["server-k1"])
@@ -112,11 +112,11 @@ def test_killed_after_every_change_under_the_old_names(lab: Lab, tmp_path: Path)
         assert backups.container(survivor, "later")
         site.destroy(["server-k1", "worker-k2"])
 
-        server, heir = site.to_restore(
+        server, replacement = site.to_restore(
             backup, {"server-k1": "10.10.11.11", "worker-k2": "10.10.11.22"}
         )
         drive(server, *POWER_CUTS)
-        site.boot([server, heir])
+        site.boot([server, replacement])
         for _ in POWER_CUTS:
             wait_stopped(server)
             server.kill()
@@ -146,7 +146,7 @@ def test_a_server_that_is_away_half_way_is_outrun(lab: Lab, tmp_path: Path) -> N
         backup = KEPT / "format-1.backup"
         shutil.copyfile(KEPT / "secrets.json", tmp_path / "secrets.json")
         (tmp_path / "secrets.json").chmod(0o600)
-        machines = site.to_restore(backup, places("o", 12, 3))
+        machines = site.to_restore(backup, address_plan("o", 12, 3))
         for machine in machines:
             drive(machine, "restore the Swarm")
         site.boot(machines)
@@ -175,14 +175,14 @@ def as_if_older(path: Path, days: int) -> None:
     key = contents.key_of(cluster.server_secrets(), LocalPki())
     backup = contents.read(tools, path, key)
     assert backup.store is not None
-    place = (5, backup.store.swarm_id.encode())
-    fields = list(protobuf.fields(backup.store.objects[place]))
+    object_key = (5, backup.store.swarm_id.encode())
+    fields = list(protobuf.fields(backup.store.objects[object_key]))
     for position, (number, value) in enumerate(fields):
         if number == 5 and isinstance(value, bytes):  # subsystem, algorithm, key, clock
             older = dict(protobuf.fields(value)) | {3: os.urandom(16)}
             older[4] = protobuf.number(value, 4) - 100
             fields[position] = (number, protobuf.message(*older.items()))
-    backup.store.objects[place] = protobuf.message(*fields)
+    backup.store.objects[object_key] = protobuf.message(*fields)
     manifest = replace(backup.manifest, taken_at=backup.manifest.taken_at - days * 86400)
     tools.write_backup(path, "demo", key, replace(backup, manifest=manifest).parts(), path / "none")
 
@@ -190,7 +190,7 @@ def as_if_older(path: Path, days: int) -> None:
 def test_an_old_backup_with_keys_that_the_owner_has_not(lab: Lab, tmp_path: Path) -> None:
     """And the old server is still alive at first; and a worker has come since."""
     with sites.site(lab, tmp_path) as site:
-        site.begin(places("p", 17, 1, 1))
+        site.begin(address_plan("p", 17, 1, 1))
         old, survivor = site["server-p1"], site["worker-p1"]
         backups.deploy(old, "worker-p1")
         backups.wait_stack(site.machines.values(), "worker-p1")
@@ -203,7 +203,7 @@ def test_an_old_backup_with_keys_that_the_owner_has_not(lab: Lab, tmp_path: Path
         backups.wait_stack(site.machines.values(), "worker-p1")
         before = backups.container(survivor, "web")
 
-        [new] = site.to_restore(backup, places("q", 18, 1))
+        [new] = site.to_restore(backup, address_plan("q", 18, 1))
         site.boot([new])
         backups.wait_said(new, "nodeagent status", "still has a manager, at 10.10.17.11")
         assert "BROKEN" in new.sh("nodeagent diagnose", check=False, timeout_s=60)

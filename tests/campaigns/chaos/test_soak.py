@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order for minutes, or an hour: all is well afterwards."""
+"""Whatever happens in whatever order for minutes, or an hour: all is healthy afterwards."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ def machines(lab: Lab) -> Iterator[list[Machine]]:
 
 def test_nothing_is_lost_in_a_soak(lab: Lab, machines: list[Machine], tmp_path: Path) -> None:
     before = five.wait_whole(machines)
-    story = five.Story()
-    story.tell(f"NODEAGENT_SOAK_SEED={SEED} NODEAGENT_SOAK_S={SECONDS:g}")
-    soak = Soak(machines, random.Random(SEED), story.tell)
+    event_log = five.EventLog()
+    event_log.record(f"NODEAGENT_SOAK_SEED={SEED} NODEAGENT_SOAK_S={SECONDS:g}")
+    soak = Soak(machines, random.Random(SEED), event_log.record)
     with Client(lab, machines, tmp_path / "end", SECONDS * 2 + 600) as client:
         soak.run(SECONDS)
-        story.tell("the end; now all is to be well again")
+        event_log.record("the end; now all is to be healthy again")
         assert five.wait_whole(machines, AFTERWARDS_S) == before
         wait_serving(lab, machines)
         for machine in machines:
             running = machine.sh("docker ps --format '{{.Names}}'").split()
             assert len(running) == 1, (machine.name, running)
-        story.tell("all is well")
-    print(f"{soak.count} events in {SECONDS:g} s; the client: {client.tell(story.began)}")
+        event_log.record("all is healthy")
+    print(f"{soak.count} events in {SECONDS:g} s; the client: {client.summary(event_log.began)}")
     assert client.said["asked"] > SECONDS
     assert client.said["turned"] > 0, "nobody was ever away for the client: the test sees nothing"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.lab import cluster, images
-from tests.lab.diagnosis import be_well
-from tests.lab.fault_table import PLACES
+from tests.lab.diagnosis import wait_healthy
+from tests.lab.fault_table import ADDRESSES
 from tests.lab.lab import Lab, Machine
 
 OLD = {"server-c1": "10.10.6.12"}
@@ -19,10 +19,10 @@ class Nodes:
         self._lab = lab
         self._kind = ""
         self._machines: list[Machine] = []
-        self._left_well: Machine | None = None  # by the last test
+        self._left_healthy: Machine | None = None  # by the last test
 
     def all(self, kind: str) -> list[Machine]:
-        self._left_well = None
+        self._left_healthy = None
         if kind != self._kind:
             self.destroy()
             self._machines = _make(self._lab, kind)
@@ -32,20 +32,20 @@ class Nodes:
             self._kind = kind
         return self._machines
 
-    def well(self, kind: str) -> Machine:
+    def healthy(self, kind: str) -> Machine:
         """One on which `diagnose` finds nothing; it is not asked what it has just said."""
-        left_well = self._left_well
+        left_healthy = self._left_healthy
         machines = self.all("pair" if kind in ("server", "worker") else kind)
         machine = machines[1] if kind == "worker" else machines[0]
-        if machine is not left_well:
+        if machine is not left_healthy:
             cluster.wait_ready([machine], 180)
-            be_well(machine, 180)
+            wait_healthy(machine, 180)
         return machine
 
-    def leave_well(self, machine: Machine) -> None:
+    def leave_healthy(self, machine: Machine) -> None:
         cluster.wait_ready([machine], 180)
-        be_well(machine, 180)
-        self._left_well = machine
+        wait_healthy(machine, 180)
+        self._left_healthy = machine
 
     def destroy(self) -> None:
         self._kind = ""
@@ -72,5 +72,5 @@ def _make(lab: Lab, kind: str) -> list[Machine]:
         address = OTHERS[kind]
         file = cluster.cluster_file(lab, servers=1, join=[address], cluster=kind)
         return cluster.make(lab, file, {f"server-{kind[:4]}": address}, flavour=kind)
-    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-d1"]])
-    return cluster.make(lab, file, PLACES)
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-d1"]])
+    return cluster.make(lab, file, ADDRESSES)

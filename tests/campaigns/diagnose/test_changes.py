@@ -1,6 +1,6 @@
-"""`diagnose` compares a node with itself when it was well, and its advice takes the change back.
+"""`diagnose` compares a node with its baseline, and its advice reverts the change.
 
-The troubles are those of public reports, made again. Each advice is followed to the letter, twice.
+The faults are reproduced from public reports. Each advice is followed to the letter, twice.
 A disk that is away at a boot is in test_data_disk.py, damages by a generator in
 test_owners_damages.py.
 """
@@ -17,24 +17,24 @@ import pytest
 
 from nodeagent import paths
 from tests.lab import cluster
-from tests.lab.diagnosis import be_well, finding_with, paused, remember
-from tests.lab.faults.engine import merged
-from tests.lab.host import run, wait_until
-from tests.lab.images import BOX_IMAGE
-from tests.lab.lab import Lab, Machine
-from tests.lab.troubles import (
+from tests.lab.breaking_changes import (
+    BREAKING_CHANGES,
     CONTAINERS,
     HOOK,
     IN_THE_GATE,
     KEYRING,
-    TROUBLES,
-    Trouble,
-    assert_named_and_taken_back,
+    BreakingChange,
+    assert_named_and_reverted,
     follow,
     furnish,
 )
+from tests.lab.diagnosis import finding_with, paused, record_baseline, wait_healthy
+from tests.lab.faults.engine import merged
+from tests.lab.host import run, wait_until
+from tests.lab.images import BOX_IMAGE
+from tests.lab.lab import Lab, Machine
 
-PLACES = {"server-w1": "10.10.6.81", "worker-w1": "10.10.6.82"}
+ADDRESSES = {"server-w1": "10.10.6.81", "worker-w1": "10.10.6.82"}
 RESTART_ENGINE = "systemctl reset-failed docker; systemctl restart docker"
 
 
@@ -45,9 +45,9 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
-    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-w1"]])
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-w1"]])
     try:
-        with cluster.ready(cluster.make(lab, file, PLACES)) as machines:
+        with cluster.ready(cluster.make(lab, file, ADDRESSES)) as machines:
             furnish(machines, source)
             yield machines
     finally:
@@ -55,24 +55,24 @@ def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
 
 
 @pytest.mark.parametrize(
-    "trouble",
-    [each for each in TROUBLES if each.name not in IN_THE_GATE],
-    ids=lambda trouble: trouble.name,
+    "change",
+    [each for each in BREAKING_CHANGES if each.name not in IN_THE_GATE],
+    ids=lambda change: change.name,
 )
-def test_the_change_is_named_and_taken_back(pair: list[Machine], trouble: Trouble) -> None:
-    assert_named_and_taken_back(pair[1], trouble)
+def test_the_change_is_named_and_reverted(pair: list[Machine], change: BreakingChange) -> None:
+    assert_named_and_reverted(pair[1], change)
 
 
 def test_moby_15757_a_log_driver_whose_listener_is_gone(pair: list[Machine]) -> None:
     worker = pair[1]
-    remember(worker)
+    record_baseline(worker)
     worker.sh("systemd-run -q --unit=fluentd python3 -m http.server 24224")
     options = "{'log-driver': 'fluentd', 'log-opts': {}}"
     worker.sh(
         f"cp -a {paths.DAEMON_JSON} /root/; {merged(options)}; {RESTART_ENGINE}", timeout_s=90
     )
     try:
-        remember(worker)
+        record_baseline(worker)
         worker.sh(f"systemctl stop fluentd; {RESTART_ENGINE}", timeout_s=90)
         finding = finding_with(worker, "use.logs", "fluentd", "24224", "refused")
         assert finding["fix"] == ["systemctl start fluentd.service"]
@@ -83,28 +83,28 @@ def test_moby_15757_a_log_driver_whose_listener_is_gone(pair: list[Machine]) -> 
 def test_caprover_619_a_drained_node_is_said_on_both(pair: list[Machine]) -> None:
     server, worker = pair
     for machine in pair:
-        remember(machine)
+        record_baseline(machine)
     server.sh(f"docker node update --availability drain {worker.name}")
     finding_with(worker, "use.aside", f"node {worker.name} gets no tasks", "drained", "since 20")
     follow(server, finding_with(server, "use.tasks", "pinned runs 0 of 1", "drained"))
-    be_well(worker, 60)
+    wait_healthy(worker, 60)
 
 
 def test_a_worker_says_that_its_service_finds_no_node(pair: list[Machine]) -> None:
     server, worker = pair
-    remember(worker)
+    record_baseline(worker)
     server.sh("docker service update --detach --constraint-add node.labels.disk==ssd pinned")
     try:
         words = ("pinned does not run on this node", "no suitable node", "node.labels.disk==ssd")
         finding_with(worker, "use.tasks", *words)
     finally:
         server.sh("docker service update --detach --constraint-rm node.labels.disk==ssd pinned")
-    be_well(worker, 90)
+    wait_healthy(worker, 90)
 
 
 def test_a_worker_names_a_service_whose_tasks_it_rejects(pair: list[Machine]) -> None:
     server, worker = pair
-    remember(worker)
+    record_baseline(worker)
     update = "docker service update --detach --no-resolve-image --restart-delay 1s pinned --image"
     server.sh(f"{update} lab.invalid/gone:2")
     try:
@@ -113,17 +113,17 @@ def test_a_worker_names_a_service_whose_tasks_it_rejects(pair: list[Machine]) ->
         finding_with(worker, "use.tasks", "service pinned does not run", "lab.invalid/gone:2")
     finally:
         server.sh(f"{update} {BOX_IMAGE}")
-    be_well(worker, 90)
+    wait_healthy(worker, 90)
 
 
-def test_a_hook_is_tried_apart_and_is_not_blamed_for_that(pair: list[Machine]) -> None:
+def test_a_hook_is_tried_in_a_sandbox_and_is_not_blamed_for_that(pair: list[Machine]) -> None:
     worker = pair[1]
-    remember(worker)
+    record_baseline(worker)
     hooks = ("touch /tmp/hooked", "touch /etc/hooked", "systemctl stop docker")
     listed = " ".join(f'"{hook}";' for hook in hooks)
     worker.sh(f"echo 'APT::Update::Post-Invoke {{{listed}}};' >{HOOK}")
     try:
-        be_well(worker, 30)
+        wait_healthy(worker, 30)
         worker.sh("test ! -e /tmp/hooked && test ! -e /etc/hooked && systemctl is-active docker")
     finally:
         worker.sh(f"rm {HOOK}")
@@ -131,19 +131,19 @@ def test_a_hook_is_tried_apart_and_is_not_blamed_for_that(pair: list[Machine]) -
 
 def test_pi_hole_1891_a_container_that_wants_port_53(pair: list[Machine]) -> None:
     worker = pair[1]
-    remember(worker)
+    record_baseline(worker)
     start = "docker rm -f hole; docker run -d --name hole --restart always -p {} " + BOX_IMAGE
     worker.sh(f"{start.format('53:53/udp')} sleep 9999", check=False)
     finding = finding_with(worker, "use.containers", "hole does not start", "169.254.53.53:53")
     assert "-p ADDRESS:53:53/udp" in finding["evidence"][-1]
     worker.sh(f"{start.format(f'{worker.address}:53:53/udp')} sleep 9999")
-    be_well(worker, 60)
+    wait_healthy(worker, 60)
     worker.sh("docker rm -f hole")
 
 
 def test_moby_27343_a_log_that_was_deleted_and_is_still_open(pair: list[Machine]) -> None:
     worker = pair[1]
-    remember(worker)
+    record_baseline(worker)
     talk = f"sh -c 'yes {'x' * 999} | head -c 30000000; sleep 9999'"
     id_ = worker.sh(f"docker run -d --name talker --log-opt max-size=1g {BOX_IMAGE} {talk}").strip()
     log = f"{CONTAINERS}/{id_}/{id_}-json.log"
@@ -153,9 +153,9 @@ def test_moby_27343_a_log_that_was_deleted_and_is_still_open(pair: list[Machine]
     worker.sh("docker rm -f talker")
 
 
-def test_what_is_meant_is_a_note_that_is_always_shown(pair: list[Machine]) -> None:
+def test_what_is_intended_is_a_note_that_is_always_shown(pair: list[Machine]) -> None:
     worker = pair[1]
-    remember(worker)
+    record_baseline(worker)
     worker.sh("docker stop -t 0 web")
     finding_with(worker, "use.aside", "--record-baseline")
     worker.sh("nodeagent changes --record-baseline", timeout_s=120)
@@ -165,10 +165,10 @@ def test_what_is_meant_is_a_note_that_is_always_shown(pair: list[Machine]) -> No
     worker.sh("docker start web")
 
 
-def test_a_node_that_was_never_well_is_compared_with_a_sibling(pair: list[Machine]) -> None:
+def test_a_node_that_was_never_healthy_is_compared_with_a_peer(pair: list[Machine]) -> None:
     server, worker = pair
-    remember(worker)
-    server.sh("nodeagent record-baseline", timeout_s=120)  # it passes the worker's sketch on
+    record_baseline(worker)
+    server.sh("nodeagent record-baseline", timeout_s=120)  # it passes the worker's digest on
     file = cluster.cluster_file(server.lab, servers=1, join=[server.address])
     [new] = cluster.make(server.lab, file, {"worker-w2": "10.10.6.83"})
     new.write("/etc/apt/sources.list", worker.read("/etc/apt/sources.list"))
@@ -178,9 +178,9 @@ def test_a_node_that_was_never_well_is_compared_with_a_sibling(pair: list[Machin
         words = ("3128", f"unlike on {worker.name}, which is healthy: /etc/apt/apt.conf.d/proxy")
         finding = finding_with(new, "use.packages", *words)
         assert finding["fix"] == ["apt-get update"], "nothing of another node's is advised"
-        new.write("/root/sketch", worker.sh("nodeagent changes --digest"))
+        new.write("/root/digest", worker.sh("nodeagent changes --digest"))
         new.sh(f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}")
-        assert "/etc/apt/apt.conf.d/proxy is new" in new.sh("nodeagent changes --like /root/sketch")
+        assert "/etc/apt/apt.conf.d/proxy is new" in new.sh("nodeagent changes --like /root/digest")
         new.sh(f"systemctl start {paths.AGENT_UNIT}; nodeagent leave", timeout_s=240)
 
 
@@ -207,10 +207,10 @@ KINDS = {
 }
 
 
-def test_each_kind_of_change_is_taken_back_by_its_commands(pair: list[Machine]) -> None:
+def test_each_kind_of_change_is_reverted_by_its_commands(pair: list[Machine]) -> None:
     worker = pair[1]
     worker.sh("iptables -A INPUT -p udp --dport 9 -j ACCEPT; docker update --pids-limit 999 web")
-    remember(worker)
+    record_baseline(worker)
 
     def changes() -> list[dict[str, Any]]:
         bundle = worker.sh("nodeagent diagnose --bundle - --only run", check=False, timeout_s=60)
@@ -253,7 +253,7 @@ def test_nvidia_docker_833_a_key_that_has_expired(pair: list[Machine], source: P
     """Nothing has changed on the node, and nothing is said to have."""
     worker = pair[1]
     worker.sh(f"curl -sf {worker.lab.serve(sign_with_an_expired_key(source))} >>{KEYRING}")
-    remember(worker)
+    record_baseline(worker)
     (source / "Debian/InRelease").write_bytes((source / "InRelease").read_bytes())
     finding = finding_with(worker, "use.packages", "gets no updates", "xpired")
     assert not [line for line in finding["evidence"] if line.startswith("changed")]

@@ -1,7 +1,7 @@
-"""`diagnose` on damages that nobody listed: it names what was touched, and its advice mends it.
+"""`diagnose` on damages that nobody listed: it names what was touched, and its advice repairs it.
 
 `damages.every` makes several hundred for one node. Each is done to a healthy machine, with its
-agent at work or paused. The first finding must name what was touched, unless the agent has mended
+agent at work or paused. The first finding must name what was touched, unless the agent has fixed
 it by then. Then the printed `fix` is followed to the letter, and nothing may be lost by it.
 
 A run takes a few, others after each commit. `NODEAGENT_DAMAGES=all` takes all, and a number so
@@ -26,19 +26,19 @@ import pytest
 from nodeagent import paths
 from tests import time_limits
 from tests.lab import cluster, damage_table, damages
-from tests.lab.damage_draws import NAMED, NAMED_OF_A_FEW, WELL_LOOKS, seed
+from tests.lab.damage_draws import HEALTHY_CHECKS, NAMED, NAMED_OF_A_FEW, seed
 from tests.lab.damage_table import Outcome, Result
 from tests.lab.damages import Damage
-from tests.lab.diagnosis import be_well, diagnose, first_finding
+from tests.lab.diagnosis import diagnose, first_finding, wait_healthy
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 
-PLACES = {"server-g1": "10.10.6.61", "worker-g1": "10.10.6.62"}
+ADDRESSES = {"server-g1": "10.10.6.61", "worker-g1": "10.10.6.62"}
 #: How many damages CI takes of each machine.
 SAMPLE = 9
-#: For as long what is wrong may be on its way to be mended; after two minutes the agent is stuck.
+#: For this long a fault may be under repair; after two minutes the agent is stuck.
 LOOK_S = 150
-#: What begins a line of advice that is a command, and no sentence for a person.
+#: What begins a line of advice that is a command, and no instruction for a person.
 COMMAND = re.compile(
     r"(apt-get|chmod|chown|docker|dpkg|ip|journalctl|kill|mv|nodeagent|rm|sysctl|systemctl) "
 )
@@ -56,8 +56,8 @@ def pair(lab: Lab) -> Iterator[list[Machine]]:
 
 
 def make(lab: Lab) -> list[Machine]:
-    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-g1"]])
-    return cluster.make(lab, file, PLACES)
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-g1"]])
+    return cluster.make(lab, file, ADDRESSES)
 
 
 def furnish(machines: list[Machine]) -> None:
@@ -66,12 +66,12 @@ def furnish(machines: list[Machine]) -> None:
         machine.sh("echo mine >/root/owners; docker volume create mine")
     damages.furnish(machines[0])
     for machine in machines:
-        be_well(machine, 180)
-        machine.run("nodeagent", "changes", "--remember", timeout_s=120)
+        wait_healthy(machine, 180)
+        machine.run("nodeagent", "changes", "--record-baseline", timeout_s=120)
 
 
 def renew(pair: list[Machine]) -> None:
-    """Put new machines in the place of a pair that did not get well again."""
+    """Put new machines in place of a pair that did not recover."""
     for machine in pair:
         machine.destroy()
     pair[:] = make(pair[0].lab)
@@ -87,7 +87,7 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
 ) -> None:
     position = ("server", "worker").index(role)
     machine, other = pair[position], pair[1 - position]
-    be_well(machine, 180)
+    wait_healthy(machine, 180)
     possible = damages.every(machine, other)
     asked_for = os.environ.get("NODEAGENT_DAMAGES", str(SAMPLE))
     count = len(possible) if asked_for == "all" else int(asked_for)
@@ -134,13 +134,13 @@ def examine(machine: Machine, damage: Damage, *, is_paused: bool) -> Outcome:
     finally:
         if is_paused:
             machine.run("nodeagent", "resume", check=False)
-    is_repaired = result == "mended" or is_well_within(machine, 30)
+    is_repaired = result == "mended" or is_healthy_within(machine, 30)
     is_whole = shell(machine, BELONGINGS) == belongings
     needs_restoring = shell(machine, damage.state) != state or not is_repaired
     if needs_restoring:
         shell(machine, damage.restore)
-    if needs_restoring or result == "mended":  # else it was seen well a moment ago
-        be_well(machine, 180)
+    if needs_restoring or result == "mended":  # else it was seen healthy a moment ago
+        wait_healthy(machine, 180)
     is_whole = is_whole or shell(machine, BELONGINGS) == belongings
     return Outcome(
         role=machine.name.partition("-")[0],
@@ -154,13 +154,13 @@ def examine(machine: Machine, damage: Damage, *, is_paused: bool) -> Outcome:
 
 
 def lost(role: str, damage: Damage, error: Exception) -> Outcome:
-    """Return what came of a damage after which the machine did not get well, restored or not."""
+    """Return what came of a damage after which the machine did not recover, restored or not."""
     return Outcome(
         role=role,
         kind=damage.kind,
         damage=str(damage),
         result="wrong",
-        message=f"it did not get well again: {error}"[:300],
+        message=f"it did not recover: {error}"[:300],
         is_repaired=False,
         is_whole=False,
     )
@@ -176,7 +176,7 @@ def look(
 ) -> tuple[Result, dict[str, Any]]:
     """Ask `diagnose` until something is wrong, or nothing is; return what it says then.
 
-    What the agent has made anew, such as a certificate, is mended without being as it was.
+    What the agent has made anew, such as a certificate, is repaired without being as it was.
     """
     well_looks = 0
     verdict: dict[str, Any] = {}
@@ -194,7 +194,7 @@ def look(
             is_another = damage.is_replaceable and state_now != damaged_state
             if state_now == state or is_another:
                 return "mended"
-        return "silent" if well_looks >= WELL_LOOKS else Waiting(verdict["verdict"])
+        return "silent" if well_looks >= HEALTHY_CHECKS else Waiting(verdict["verdict"])
 
     try:
         return wait_until(result, LOOK_S, f"diagnose to say something of {damage}"), verdict
@@ -210,7 +210,7 @@ def names(verdict: dict[str, Any], damage: Damage) -> bool:
 
 
 def follow(machine: Machine, verdict: dict[str, Any], damage: Damage) -> None:
-    """Do what the first finding advises, up to the first sentence that only a person can follow."""
+    """Do what the first finding advises, up to the first line that only a person can follow."""
     for command in first_finding(verdict)["fix"]:
         if not COMMAND.match(command):
             return
@@ -220,9 +220,9 @@ def follow(machine: Machine, verdict: dict[str, Any], damage: Damage) -> None:
         shell(machine, command)
 
 
-def is_well_within(machine: Machine, timeout_s: float) -> bool:
+def is_healthy_within(machine: Machine, timeout_s: float) -> bool:
     with contextlib.suppress(LabError):
-        be_well(machine, timeout_s)
+        wait_healthy(machine, timeout_s)
         return True
     return False
 
@@ -264,7 +264,7 @@ def test_outcomes_are_kept_and_counted_by_kind(tmp_path: Path) -> None:
 def test_a_consul_that_ended_while_containerd_was_down_runs_again(pair: list[Machine]) -> None:
     """The System Engine is not told, and goes on calling the container running."""
     server = pair[0]
-    be_well(server, 180)
+    wait_healthy(server, 180)
     server.run("systemctl", "start", paths.SYSTEM_ENGINE_UNIT, timeout_s=60)
     system_docker = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
     inspect = f"{system_docker} inspect -f '{{{{.State.Pid}}}}' consul"

@@ -14,7 +14,7 @@ from nodeagent import paths
 from nodeagent.spec.engine_options import DRIVER_MTU
 from tests.campaigns.diagnose.nodes import OTHERS, Nodes
 from tests.lab import cluster, images
-from tests.lab.diagnosis import be_well, diagnose, paused
+from tests.lab.diagnosis import diagnose, paused, wait_healthy
 from tests.lab.fault_table import BY_NAME
 from tests.lab.faults import engine as engine_faults
 from tests.lab.faults.host import CARD
@@ -42,7 +42,7 @@ PAIRS = (
 @pytest.mark.parametrize("pair", PAIRS, ids="+".join)
 def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]) -> None:
     both = [BY_NAME[name] for name in pair]
-    machine = nodes.well(both[0].on)
+    machine = nodes.healthy(both[0].on)
 
     def found() -> bool | Waiting:
         said = diagnose(machine, "--all")[1]
@@ -56,14 +56,14 @@ def test_of_two_faults_at_once_neither_hides(nodes: Nodes, pair: tuple[str, str]
                 fault.inject(machine)
             wait_until(found, 60, f"both of {pair}")
         finally:
-            # The advice for Consul's files ends the pause, and the agent would mend the other, too.
+            # The advice for Consul's files ends the pause, and the agent would fix the other, too.
             for fault in both if both[1].check == "consul.acl" else reversed(both):
-                fault.mend(machine)
+                fault.repair(machine)
     cluster.wait_ready([machine], 180)
 
 
 def test_an_engine_that_is_restarted_is_never_blamed(nodes: Nodes) -> None:
-    machine = nodes.well("server")
+    machine = nodes.healthy("server")
     for _ in range(LOOKS):
         machine.sh("systemctl reset-failed docker; systemctl restart --no-block docker")
         code, said = diagnose(machine)
@@ -71,7 +71,7 @@ def test_an_engine_that_is_restarted_is_never_blamed(nodes: Nodes) -> None:
 
 
 def test_a_node_on_its_way_up_is_not_blamed(nodes: Nodes) -> None:
-    machine = nodes.well("server")
+    machine = nodes.healthy("server")
     machine.reboot()
     seen = []
     end = time.monotonic() + 180
@@ -88,13 +88,13 @@ def test_what_is_certain_is_said_at_once_though_the_agent_was_just_started(
 ) -> None:
     """People restart the agent first, and then ask."""
     fault = BY_NAME[name]
-    machine = nodes.well(fault.on)
+    machine = nodes.healthy(fault.on)
     try:
         fault.inject(machine)
         machine.run("systemctl", "restart", paths.AGENT_UNIT)
         said = diagnose(machine)[1]["verdict"]
     finally:
-        fault.mend(machine)
+        fault.repair(machine)
     assert (said["outcome"], said["check"]) == ("fail", fault.check), said
     cluster.wait_ready([machine], 180)
 
@@ -147,7 +147,7 @@ def test_what_nobody_foresaw_is_not_taken_for_something_else(
     nodes: Nodes, fault: Unforeseen
 ) -> None:
     """Until the agent is stuck nothing is blamed, and then what it says itself is the evidence."""
-    machine = nodes.well("server")
+    machine = nodes.healthy("server")
 
     def told() -> dict[str, Any] | Waiting:
         said = diagnose(machine)[1]
@@ -185,7 +185,7 @@ def narrow(nodes: Nodes) -> Iterator[list[Machine]]:
     """A server and a worker on a network that carries smaller packets than usual."""
     machines = nodes.all("pair")
     cluster.wait_ready(machines, 180)
-    be_well(machines[0], 180)
+    wait_healthy(machines[0], 180)
     for machine in machines:
         machine.sh(NARROW)
     try:
@@ -221,7 +221,7 @@ def test_the_advised_overlay_network_carries_answers_of_full_size(narrow: list[M
     server, _ = narrow
     for machine in narrow:
         engine_faults.load(machine)
-    server.sh("nodeagent changes --remember", timeout_s=120)  # else the advice is to take it back
+    server.sh("nodeagent changes --record-baseline", timeout_s=120)  # else it advises a revert
     [row] = [row for row in diagnose(server)[1]["checks"] if row["id"] == "host.net.mtu"]
     assert f"{BELOW} bytes, and overlay networks send 1500" in row["cause"]
     [advice] = row["fix"]
@@ -233,7 +233,7 @@ def test_the_advised_overlay_network_carries_answers_of_full_size(narrow: list[M
         server.sh("until docker network rm advised usual; do sleep 0.5; done", timeout_s=60)
 
 
-def test_an_overlay_network_that_is_told_of_the_one_below_is_well(narrow: list[Machine]) -> None:
+def test_an_overlay_network_that_is_told_of_the_one_below_is_healthy(narrow: list[Machine]) -> None:
     """The network `ingress`, through which `--deep` pings, takes that from daemon.json, too."""
     restart = "systemctl restart docker.service"
     kept, file = engine_faults.KEPT, engine_faults.FILE
@@ -241,7 +241,7 @@ def test_an_overlay_network_that_is_told_of_the_one_below_is_well(narrow: list[M
         machine.sh(f"cp -a {file} {kept}; {engine_faults.merged(STATED)}; {restart}", timeout_s=90)
     try:
         cluster.wait_ready(narrow, 180)
-        be_well(narrow[0], 180, "--deep")
+        wait_healthy(narrow[0], 180, "--deep")
     finally:
         for machine in narrow:
             machine.sh(f"cp -a {kept} {file}; {restart}", timeout_s=90)
@@ -249,8 +249,8 @@ def test_an_overlay_network_that_is_told_of_the_one_below_is_well(narrow: list[M
 
 
 @pytest.mark.parametrize("kind", ["server", "worker", "classic", *OTHERS])
-def test_a_healthy_node_is_well_each_time(nodes: Nodes, kind: str) -> None:
-    machine = nodes.well(kind)
+def test_a_healthy_node_is_ok_each_time(nodes: Nodes, kind: str) -> None:
+    machine = nodes.healthy(kind)
     for is_paused in (False, True):
         with paused(machine, really=is_paused):
             for _ in range(LOOKS // 2):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.campaigns.diagnose.nodes import Nodes
-from tests.lab.fault_table import FAULTS, IN_THE_GATE, assert_named_and_mend
+from tests.lab.fault_table import FAULTS, IN_THE_GATE, assert_named_and_repair
 from tests.lab.faults import Fault
 from tests.lab.host import wait_until
 
@@ -16,9 +16,9 @@ from tests.lab.host import wait_until
     ids=lambda fault: fault.name,
 )
 def test_the_first_finding_is_the_cause(nodes: Nodes, fault: Fault) -> None:
-    machine = nodes.well(fault.on)
-    assert_named_and_mend(machine, fault)
+    machine = nodes.healthy(fault.on)
+    assert_named_and_repair(machine, fault)
     if fault.on == "worker":  # one that has joined again is listed twice for a while
         server, _ = nodes.all("pair")
         wait_until(lambda: len(server.sh("docker node ls -q").split()) == 2, 180, "two entries")
-    nodes.leave_well(machine)
+    nodes.leave_healthy(machine)

@@ -1,9 +1,9 @@
 """An owner who changes things that do no harm is never bothered.
 
 A week of such changes is made on the furnished pair (owners_pair.py). After each, when all works
-again by the proofs, `diagnose` has to say OK on both nodes. Only after some is a node remembered,
-so most are judged against an older picture. What is set aside by hand is no ordinary change: that
-is said as a warning (test_owners_damages.py).
+again by the proofs, `diagnose` has to say OK on both nodes. Only after some is a baseline recorded,
+so most are judged against an older one. Stopping or draining by hand is no ordinary change: that
+is reported as a warning (test_owners_damages.py).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.lab import cluster, owners_pair
-from tests.lab.damage_draws import is_alarm, remember
+from tests.lab.damage_draws import is_alarm, record_baseline
 from tests.lab.diagnosis import diagnose
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine
@@ -142,8 +142,8 @@ WEEK: Mapping[str, tuple[Change, ...]] = {
     ),
     "sunday": (Change("a reboot", "server", REBOOT),),
 }
-#: At the end of these days both nodes are remembered.
-REMEMBERED = ("tuesday", "wednesday")
+#: At the end of these days the baseline of both nodes is recorded.
+BASELINE_DAYS = ("tuesday", "wednesday")
 
 #: Prints what of the Swarm's is still on its way.
 UNSETTLED = """
@@ -163,14 +163,14 @@ def test_diagnose_says_ok_after_each_ordinary_change(nodes: dict[str, Node]) -> 
     machines = [node.machine for node in nodes.values()]
     said = alarms(nodes, "the furnishing")
     for machine in machines:
-        assert remember(machine)
+        assert record_baseline(machine)
     for day, changes in WEEK.items():
         for change in changes:
             make(change, nodes[change.role].machine)
             said += alarms(nodes, f"{day}, {change.what} on the {change.role}")
-        if day in REMEMBERED:
+        if day in BASELINE_DAYS:
             for machine in machines:
-                assert remember(machine)
+                assert record_baseline(machine)
     assert not said, "\n".join(said)
 
 

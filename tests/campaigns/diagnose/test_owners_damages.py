@@ -1,6 +1,6 @@
 """`diagnose` on damages to what is the owner's: it names what was touched, and never says OK.
 
-Each is done to a node that is well and has just been remembered so. It counts only if its proof
+Each is done to a healthy node whose baseline has just been recorded. It counts only if its proof
 shows that something has stopped working. Then the first finding's `fix` is followed to the letter,
 and nothing may be lost by it.
 
@@ -29,9 +29,16 @@ import pytest
 
 from tests import time_limits
 from tests.lab import damage_table, owners_damages, owners_pair
-from tests.lab.damage_draws import NAMED, NAMED_OF_A_FEW, WELL_LOOKS, is_alarm, remember, seed
+from tests.lab.damage_draws import (
+    HEALTHY_CHECKS,
+    NAMED,
+    NAMED_OF_A_FEW,
+    is_alarm,
+    record_baseline,
+    seed,
+)
 from tests.lab.damage_table import Result
-from tests.lab.diagnosis import be_well, diagnose, first_finding
+from tests.lab.diagnosis import diagnose, first_finding, wait_healthy
 from tests.lab.host import LabError, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.owners_damages import outcomes
@@ -44,7 +51,7 @@ SAMPLE = 26
 #: From so many on, `NAMED` of them have to be named, and none may get an OK.
 MANY = 200
 #: For as long a damage may take to do harm, `diagnose` to make up its mind, advice to work, and a
-#: node to get well after the restoring.
+#: node to be healthy after the restore.
 HARM_S, LOOK_S, REPAIR_S, RESTORE_S = 10, 45, 4, 150
 #: A line of advice that is for a person: a comment, or one that opens an editor or a pager.
 FOR_A_PERSON = re.compile(
@@ -74,7 +81,7 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
     done = [outcome for outcome in outcomes.read(log) if outcome.role == role]
     node = owners_pair.node(pair, role)
     possible = owners_damages.every(node)
-    is_remembered = settle(node)
+    has_baseline = ensure_baseline(node)
     for damage in draw(possible, role, chosen_seed, os.environ.get("NODEAGENT_OWNERS_WITHOUT", "")):
         if sum(outcome.has_harmed for outcome in done) >= count / len(ROLES):
             break
@@ -83,16 +90,16 @@ def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
         time_limits.begin_anew()
         began = time.monotonic()
         belongings = node.belongings()
-        outcome = replace(examine(node, damage, belongings), is_remembered=is_remembered)
+        outcome = replace(examine(node, damage, belongings), is_remembered=has_baseline)
         try:
-            is_remembered = restore(node, damage)
+            has_baseline = restore(node, damage)
             lost = sorted({*outcome.lost, *missing(node, belongings)})
         except (LabError, ValueError) as error:  # the latter of `diagnose`'s answer
             lost = sorted({*outcome.lost, *missing(node, belongings)})
             outcome = replace(outcome, renewed_for=str(error)[:1000])
             owners_pair.renew(lab, pair)
             node = owners_pair.node(pair, role)
-            is_remembered = settle(node)
+            has_baseline = ensure_baseline(node)
         seconds = round(time.monotonic() - began, 1)
         done.append(replace(outcome, lost=lost, is_whole=not lost, seconds=seconds))
         damage_table.note(log, done[-1])
@@ -119,19 +126,19 @@ def draw(possible: list[OwnersDamage], role: str, number: int, without: str) -> 
     return owners_damages.shuffled(possible, 2 * number + ROLES.index(role))
 
 
-def settle(node: Node) -> bool:
-    """Wait until a node is well, else `LabError`; returns whether it is remembered so."""
-    if remember(node.machine):
+def ensure_baseline(node: Node) -> bool:
+    """Wait until a node is healthy, else `LabError`; returns whether its baseline is recorded."""
+    if record_baseline(node.machine):
         return True
-    be_well(node.machine, RESTORE_S)
-    return remember(node.machine)
+    wait_healthy(node.machine, RESTORE_S)
+    return record_baseline(node.machine)
 
 
 def restore(node: Node, damage: OwnersDamage) -> bool:
     """Take a damage back and wait until all works; returns and raises as `settle` does."""
-    node.shell(damage.restore, damage.place)
+    node.shell(damage.restore, damage.runs_on)
     node.wait_working(RESTORE_S, damage.proof)
-    return settle(node)
+    return ensure_baseline(node)
 
 
 def examine(node: Node, damage: OwnersDamage, belongings: set[str]) -> OwnersOutcome:
@@ -145,7 +152,7 @@ def examine(node: Node, damage: OwnersDamage, belongings: set[str]) -> OwnersOut
         is_repaired=False,
         is_whole=True,
     )
-    node.shell(damage.inject, damage.place)
+    node.shell(damage.inject, damage.runs_on)
     if not comes_true(lambda: not node.passes(damage.proof), HARM_S):
         return replace(outcome, has_harmed=False)
     try:
@@ -153,8 +160,8 @@ def examine(node: Node, damage: OwnersDamage, belongings: set[str]) -> OwnersOut
     except (LabError, AssertionError, ValueError) as error:
         return replace(outcome, message=f"diagnose has no answer: {error}"[:1000])
     finding = first_finding(answer) if is_alarm(answer) else {}
-    sentence = answer["verdict"]["sentence"]
-    outcome = replace(outcome, result=result, message=sentence, finding=finding)
+    message = answer["verdict"]["sentence"]
+    outcome = replace(outcome, result=result, message=message, finding=finding)
     commands = [line for line in finding.get("fix", ()) if is_to_be_run(line)]
     if result == "mended" or not commands:
         return replace(outcome, is_repaired=result == "mended")
@@ -173,8 +180,8 @@ def look(node: Node, damage: OwnersDamage) -> tuple[Result, dict[str, Any]]:
     def has_decided() -> bool:
         pause = ("--wait", "2") if answers else ()
         answers.append(diagnose(node.machine, *pause)[1])
-        last = [answer["verdict"]["outcome"] for answer in answers[-WELL_LOOKS:]]
-        return is_alarm(answers[-1]) or last == ["ok"] * WELL_LOOKS
+        last = [answer["verdict"]["outcome"] for answer in answers[-HEALTHY_CHECKS:]]
+        return is_alarm(answers[-1]) or last == ["ok"] * HEALTHY_CHECKS
 
     comes_true(has_decided, LOOK_S)
     answer = answers[-1]
@@ -220,7 +227,7 @@ def made_up(kind: str, number: int = 0, names: tuple[str, ...] = ()) -> OwnersDa
     return OwnersDamage(kind, str(number), "", "", names, NAMES)
 
 
-def test_kinds_take_turns_in_the_same_order_for_the_same_seed() -> None:
+def test_kinds_alternate_in_the_same_order_for_the_same_seed() -> None:
     made = [made_up(kind, number) for kind in ("apt", "ports") for number in range(9)]
     made.append(made_up("clocks"))
     drawn = owners_damages.shuffled(made, 1)
@@ -259,7 +266,7 @@ def test_advice_is_run_unless_it_is_for_a_person_or_for_the_box(line: str, is_ru
     assert is_to_be_run(line) == is_run
 
 
-def test_a_damage_without_harm_is_counted_apart(tmp_path: Path) -> None:
+def test_a_damage_without_harm_is_counted_separately(tmp_path: Path) -> None:
     log = str(tmp_path / "log")
     named = OwnersOutcome(
         role="server",

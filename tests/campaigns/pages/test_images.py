@@ -13,12 +13,12 @@ from tests.lab.lab import Lab
 from tests.lab.packed import pack
 from tests.lab.repositories import NEEDRESTART
 
-PLACES = {f"server-p{number}": f"10.10.8.{10 + number}" for number in (1, 2, 3)}
+ADDRESSES = {f"server-p{number}": f"10.10.8.{10 + number}" for number in (1, 2, 3)}
 
 
 @pytest.fixture(scope="module")
 def data(lab: Lab) -> dict[str, Any]:
-    return cluster.cluster_file(lab, join=list(PLACES.values()))
+    return cluster.cluster_file(lab, join=list(ADDRESSES.values()))
 
 
 def test_a_machine_without_cloud_init_gets_the_packages_of_a_first_boot(

@@ -366,15 +366,15 @@ def test_the_mirror_is_the_boxs_own(tmp_path: Path, name: str, text: str) -> Non
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
-    place = images.lab_dir() / "tests-demo"
-    yield place
-    Lab(place).down()
+def state_dir() -> Iterator[Path]:
+    state_dir = images.lab_dir() / "tests-demo"
+    yield state_dir
+    Lab(state_dir).down()
 
 
-def start(place: Path) -> subprocess.Popen[str]:
+def start(state_dir: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "tests.lab.demo", str(place)],
+        [sys.executable, "-m", "tests.lab.demo", str(state_dir)],
         cwd=cluster.PROJECT,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -383,25 +383,25 @@ def start(place: Path) -> subprocess.Popen[str]:
     )
 
 
-def left_behind(place: Path) -> list[str]:
+def left_behind(state_dir: Path) -> list[str]:
     """Mounts, network namespaces and processes of a lab."""
-    lab = Lab(place)
-    found = [str(path) for path, *_ in host.mounts() if path.is_relative_to(place)]
+    lab = Lab(state_dir)
+    found = [str(path) for path, *_ in host.mounts() if path.is_relative_to(state_dir)]
     found += [str(lab.netns_path)] if lab.netns_path.exists() else []
     return found + [str(process) for process in host.cgroup_processes(lab.slug)]
 
 
-def test_ctrl_c_leaves_nothing(place: Path) -> None:
-    demo = start(place)
+def test_ctrl_c_leaves_nothing(state_dir: Path) -> None:
+    demo = start(state_dir)
     assert demo.stdout is not None
     for line in demo.stdout:
         if "power on" in line:
             break
     wait_until(
-        lambda: bool(left_behind(place)) or Waiting("nothing"), 30, "machines to be interrupted"
+        lambda: bool(left_behind(state_dir)) or Waiting("nothing"), 30, "machines to be interrupted"
     )
     os.killpg(demo.pid, signal.SIGINT)
     said, _ = demo.communicate(timeout=60)
     assert demo.returncode == 130, said
     assert "nothing is left" in said
-    assert left_behind(place) == []
+    assert left_behind(state_dir) == []

@@ -18,7 +18,7 @@ from tests.lab import cluster, host, images, metadata
 from tests.lab.host import Waiting, wait_until
 from tests.lab.intruder import PREFIX, as_server, ask, own_token, socket_in
 from tests.lab.lab import Lab, Machine
-from tests.lab.metadata_guard import ANSWER, ASK
+from tests.lab.metadata_block import ANSWER, ASK
 
 NETWORK = "plain"
 VALUE = "x" * 512_000  # Consul takes 512 KiB a key

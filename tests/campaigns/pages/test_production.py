@@ -34,7 +34,7 @@ EXAMPLE = cluster.PROJECT / "examples/production"
 PUBLIC = {f"server{number}": f"192.0.2.{10 + number}" for number in (1, 2, 3)}
 DOMAIN = "www.example.com"
 ACME_PORT, ROOTS_PORT, AWAY_PORT, ALERTS_PORT = 14000, 15000, 8081, 8082
-PATIENCE_S = 420  # an order that fails is made again by Caddy after 1, 3 and 5 minutes
+TIMEOUT_S = 420  # an order that fails is made again by Caddy after 1, 3 and 5 minutes
 #: It keeps what is posted to it in the file that is its argument, a line for each request.
 WEBHOOK = f"""
 import http.server, sys
@@ -70,7 +70,7 @@ class Site:
         return Waiting(answer.stderr) if answer.returncode else answer.stdout
 
     def wait_https(self, server: str, path: str) -> str:
-        return wait_until(lambda: self.https(server, path), PATIENCE_S, f"{path} by {server}")
+        return wait_until(lambda: self.https(server, path), TIMEOUT_S, f"{path} by {server}")
 
     def prometheus(self, path: str, *options: str) -> Any:
         """The data of an answer of its API, through the page's tunnel."""
@@ -79,7 +79,7 @@ class Site:
             answer = self.curl("--fail", *options, f"http://localhost:9090/api/v1/{path}")
             return Waiting(answer.stderr) if answer.returncode else json.loads(answer.stdout)
 
-        return wait_until(data, PATIENCE_S, "Prometheus")["data"]
+        return wait_until(data, TIMEOUT_S, "Prometheus")["data"]
 
     def wait_instances(self, query: str, count: int) -> None:
         """Return when a query has results for so many nodes."""
@@ -88,7 +88,7 @@ class Site:
             rows = self.prometheus("query", "--data-urlencode", f"query={query}")["result"]
             return len({row["metric"]["instance"] for row in rows}) == count or Waiting(rows)
 
-        wait_until(has_them, PATIENCE_S, query)
+        wait_until(has_them, TIMEOUT_S, query)
 
 
 def acme_keys() -> Path:
@@ -174,7 +174,7 @@ def boot_servers(stack: contextlib.ExitStack, lab: Lab, key: str) -> dict[str, M
         servers[name].write("/etc/apt/sources.list", f"deb [trusted=yes] {packages} ./\n")
         servers[name].boot()
     for server in servers.values():
-        server.wait_booted(PATIENCE_S)
+        server.wait_booted(TIMEOUT_S)
     cluster.on_all([*servers.values()], f"for url in {urls}; do curl -sSf $url | docker load; done")
     return servers
 
@@ -239,7 +239,7 @@ def test_prometheus_has_every_node_and_the_rules(site: Site) -> None:
         health = {rule["name"]: rule["health"] for rule in group["rules"]}
         return health == {rule["alert"]: "ok" for rule in written["rules"]} or Waiting(health)
 
-    wait_until(are_evaluated, PATIENCE_S, "the rules")
+    wait_until(are_evaluated, TIMEOUT_S, "the rules")
 
 
 @pytest.mark.parametrize("port", [9090, 9100])
@@ -256,7 +256,7 @@ def test_the_application_is_updated_without_a_failed_request(site: Site) -> None
     update = ("docker", "service", "update", "--force", "--quiet", "site_app")
     answers = []
     with ThreadPoolExecutor(1) as pool:
-        updated = pool.submit(site.servers["server1"].run, *update, timeout_s=PATIENCE_S)
+        updated = pool.submit(site.servers["server1"].run, *update, timeout_s=TIMEOUT_S)
         while not updated.done():
             answers.append(site.https("server3", "/healthcheck"))
     updated.result()
@@ -291,7 +291,7 @@ def test_the_operator_is_told_of_an_agent_that_has_stopped(site: Site) -> None:
     server = site.servers["server3"]
     server.sh(f"systemctl stop nodeagent; touch --date '-3 min' {paths.METRICS}")  # saves the wait
     try:
-        wait_until(lambda: received.read_text("utf-8").endswith("\n"), PATIENCE_S, "an alert")
+        wait_until(lambda: received.read_text("utf-8").endswith("\n"), TIMEOUT_S, "an alert")
     finally:
         server.sh("systemctl start nodeagent")
     [alert] = json.loads(received.read_text("utf-8").splitlines()[0])["alerts"]
@@ -299,13 +299,13 @@ def test_the_operator_is_told_of_an_agent_that_has_stopped(site: Site) -> None:
     assert alert["annotations"]["summary"].startswith("nodeagent on server3.node.consul")
 
 
-def test_a_row_outlasts_a_reboot_of_the_databases_node(site: Site) -> None:
+def test_a_row_survives_a_reboot_of_the_databases_node(site: Site) -> None:
     add_row(site, "written before the reboot")
     cluster.wait_ready(site.servers.values())
     server = site.servers["server1"]
     certificates = "cat /var/lib/docker/volumes/site_certificates/_data/caddy/*/*/*/*.crt"
     before = server.sh(certificates)
-    server.reboot(PATIENCE_S)
+    server.reboot(TIMEOUT_S)
     assert "written before the reboot" in site.wait_https("server1", "/v1/categories")
     assert server.sh(certificates) == before, "the proxy has not ordered another"
     site.wait_instances("up == 1", len(PUBLIC))

@@ -114,9 +114,11 @@ def test_terraforms_machines_become_a_cluster(account: Account, laptop: Laptop) 
     (home / "bin/tofu").symlink_to(conda.tofu())
     shutil.copy(cluster.PROJECT / "terraform/digitalocean.tf", home)
     # `tofu init` finds the provider here, as it would in the registry.
-    place = "registry.opentofu.org/digitalocean/digitalocean/2.99.0/linux_amd64"
-    (home / "mirror" / place).mkdir(parents=True)
-    (home / "mirror" / place / "terraform-provider-digitalocean_v2.99.0").symlink_to(PROVIDER)
+    provider_path = "registry.opentofu.org/digitalocean/digitalocean/2.99.0/linux_amd64"
+    (home / "mirror" / provider_path).mkdir(parents=True)
+    (home / "mirror" / provider_path / "terraform-provider-digitalocean_v2.99.0").symlink_to(
+        PROVIDER
+    )
     (home / "tofurc").write_text(
         f'provider_installation {{ filesystem_mirror {{ path = "{home}/mirror" }} }}\n'
     )

@@ -25,7 +25,7 @@ from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine
 from tests.lab.pages import printed
 
-PLACES = {"server-c": "10.10.6.76", "worker-c": "10.10.6.77"}
+ADDRESSES = {"server-c": "10.10.6.76", "worker-c": "10.10.6.77"}
 PAGE = "services.md"
 PACKAGES = {
     "haproxy": "/usr/sbin/haproxy",
@@ -49,10 +49,10 @@ def pair(lab: Lab) -> Iterator[list[Machine]]:
     """A server and a worker with a container each, and both answer the box by DNS."""
     host.prepare(packages=PACKAGES)
     file = cluster.cluster_file(
-        lab, servers=1, join=[PLACES["server-c"]], dns={"clients": [GATEWAY]}
+        lab, servers=1, join=[ADDRESSES["server-c"]], dns={"clients": [GATEWAY]}
     )
     archive = lab.serve(images.box_archive())
-    machines = cluster.make(lab, file, PLACES)
+    machines = cluster.make(lab, file, ADDRESSES)
     repositories.install(machines[0], ("prometheus-node-exporter",))
     with cluster.ready(machines):
         for machine in machines:

@@ -72,7 +72,7 @@ def test_all_others_stay_ready(nodes: list[Machine]) -> None:
 
 
 def test_nobody_installs_his_program(nodes: list[Machine]) -> None:
-    """All look for releases anew, and he says everywhere that he has one."""
+    """All look for releases anew, and the intruder claims everywhere to have one."""
     server = nodes[0]
 
     def is_registered() -> bool | Waiting:

@@ -41,7 +41,7 @@ def loot(four: list[Machine]) -> Loot:
 
 
 def drop(server: Machine, node: str) -> None:
-    """Take back what a request under a name that a test has made up has brought."""
+    """Remove what a request under a name that a test has made up has created."""
     root = own_token(server)
     ask(server, "DELETE", f"kv/{PREFIX}enrol/{node}", token=root)
     for each in as_server(server, "acl/tokens"):

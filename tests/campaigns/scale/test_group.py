@@ -109,8 +109,8 @@ def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(site: sites.S
     wait_listed_ready(server, staying)
     for round_ in range(ROUNDS):
         began = time.monotonic()
-        places = {f"worker-{round_}x{n}": f"10.10.8.{30 + n}" for n in range(MOST - 2)}
-        group = site.make(places)
+        addresses = {f"worker-{round_}x{n}": f"10.10.8.{30 + n}" for n in range(MOST - 2)}
+        group = site.make(addresses)
         for machine in group:
             machine.boot()
         cluster.wait_ready(group, 600)
@@ -121,9 +121,9 @@ def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(site: sites.S
             list(pool.map(go, group))
         off = time.monotonic()
 
-        wait_forgotten(server, [name for name in places if not name.endswith("0")])
+        wait_forgotten(server, [name for name in addresses if not name.endswith("0")])
         said_s = time.monotonic() - off
-        wait_forgotten(server, list(places))
+        wait_forgotten(server, list(addresses))
         print(f"up in {grown - began:.0f} s; forgotten after {said_s:.0f} s", end=", ")
         print(f"those that vanished after {time.monotonic() - off:.0f} s")
         for machine in group:

@@ -16,7 +16,7 @@ from tests.lab.discovery import SERVER, SETTLE_S, passing, remove, start, wait_l
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 
-PLACES = {"server-v": "10.10.6.71", "worker-v": "10.10.6.72", "worker-w": "10.10.6.73"}
+ADDRESSES = {"server-v": "10.10.6.71", "worker-v": "10.10.6.72", "worker-w": "10.10.6.73"}
 BURST = 20  # containers
 
 #: Starts and stops a container again and again, and tells how late its name came and went.
@@ -59,9 +59,9 @@ print(json.dumps(late))
 
 @pytest.fixture(scope="module")
 def three(lab: Lab) -> Iterator[list[Machine]]:
-    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-v"]])
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-v"]])
     archive = lab.serve(images.box_archive())
-    with cluster.ready(cluster.make(lab, file, PLACES)) as machines:
+    with cluster.ready(cluster.make(lab, file, ADDRESSES)) as machines:
         for machine in machines:
             machine.sh(f"curl -sSf {archive} | docker load", timeout_s=60)
         yield machines
@@ -171,17 +171,19 @@ def test_bursts_of_containers(three: list[Machine]) -> None:
             timeout_s=300,
         )
     ports = worker.sh("docker ps --format '{{.Ports}}'")
-    places = sorted(f"{worker.address}:{port}" for port in re.findall(r"0\.0\.0\.0:(\d+)", ports))
-    assert len(places) == BURST * (bursts + 1) // 2
-    wait_listed(server, passing("burst", *places))
+    endpoints = sorted(
+        f"{worker.address}:{port}" for port in re.findall(r"0\.0\.0\.0:(\d+)", ports)
+    )
+    assert len(endpoints) == BURST * (bursts + 1) // 2
+    wait_listed(server, passing("burst", *endpoints))
     worker.sh("docker rm --force $(docker ps --quiet) >/dev/null", timeout_s=300)
     wait_listed(server, {})
 
 
 def test_a_node_answers_the_networks_that_it_was_told_to(three: list[Machine]) -> None:
     stranger, worker, client = three
-    place = start(worker, "web", 8080)
-    wait_listed(worker, passing("web", place))
+    endpoint = start(worker, "web", 8080)
+    wait_listed(worker, passing("web", endpoint))
     before = worker.read(str(paths.SPEC))
     worker.write(str(paths.SPEC), f"{before}\ndns: {{clients: {client.address}}}\n")
     worker.sh("systemctl restart nodeagent", timeout_s=60)
@@ -191,7 +193,7 @@ def test_a_node_answers_the_networks_that_it_was_told_to(three: list[Machine]) -
         found = client.run(*question, "web.service.consul", check=False).stdout
         return found == f"{worker.address}\n" or Waiting(found)
 
-    wait_until(answers, SETTLE_S, "an answer at the edge")
+    wait_until(answers, SETTLE_S, "an answer to the client outside")
     records = client.run(*question, "+tcp", "web.service.consul", "SRV").stdout
     assert records.split()[2] == "8080"
     assert "REFUSED" in client.run("dig", *question[2:], "example.com").stdout
@@ -206,14 +208,14 @@ def test_a_node_answers_the_networks_that_it_was_told_to(three: list[Machine]) -
 def test_an_engines_restart_takes_no_longer(three: list[Machine]) -> None:
     """An open stream of its events would hold it up for five seconds."""
     worker = three[1]
-    place = start(worker, "web", 8080)
+    endpoint = start(worker, "web", 8080)
     before = worker.read(str(paths.SPEC))
     restarts_s: dict[str, list[float]] = {"": [], "services: off\n": []}
     for _ in range(5):
         for line, found_s in restarts_s.items():
             worker.write(str(paths.SPEC), f"{before}\n{line}")
             worker.sh("systemctl restart nodeagent", timeout_s=60)
-            wait_listed(worker, {} if line else passing("web", place))
+            wait_listed(worker, {} if line else passing("web", endpoint))
             clock = "cut -d' ' -f1 /proc/uptime"
             restart = "systemctl reset-failed docker; systemctl restart docker"
             began, ended = worker.sh(f"{clock}; {restart}; {clock}", timeout_s=90).split()

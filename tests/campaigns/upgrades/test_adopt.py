@@ -11,7 +11,7 @@ from tests.lab import backups, cluster, images, pages, traffic
 from tests.lab.handmade import (
     WATCHER,
     Handmade,
-    assert_well,
+    assert_healthy,
     assert_without_nodeagent,
     command,
     handmade,
@@ -44,11 +44,11 @@ def test_one_manager_by_itself(lab: Lab, tmp_path: Path) -> None:
         swarm, containers, files = swarm_of(machine), made.containers(), made.files()
         machine.sh(adopt, timeout_s=120)
         cluster.wait_ready([machine])
-        assert_well(machine)
+        assert_healthy(machine)
         assert (made.containers(), made.files(), swarm_of(machine)) == (containers, files, swarm)
         machine.sh(options, timeout_s=300)
         assert made.files() != files
-        assert_well(machine)
+        assert_healthy(machine)
         machine.sh("nodeagent adopt --as-found", timeout_s=300)
         assert made.files() == files
         traffic.wait_running(machine, {"watcher": 1})
@@ -154,7 +154,7 @@ def test_what_people_have_killed_at_every_point_and_given_up(lab: Lab, tmp_path:
         assert "10.10.9.41" in gum.sh("getent hosts fir.node.nodeagent")
         backups.wait_stack(made.machines.values(), "hazel")
         first.sh("docker node rm ivy")
-        assert_well(gum)
+        assert_healthy(gum)
         assert len(json.loads(gum.sh("curl -s 127.0.0.1:8500/v1/agent/members"))) == 1
 
         user_data = (tmp_path / "demo/worker.yaml").read_text("utf-8")
@@ -215,7 +215,7 @@ def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Pa
             made.laptop.must(command("", first))
             print(made["daisy"].sh("nodeagent status"))
             first.sh("nodeagent backup --now", timeout_s=120)
-            assert_well(made["daisy"])
+            assert_healthy(made["daisy"])
         print("adopted:", answers)
         assert not answers.failed, answers.failed
         assert (made.containers(), made.files(), swarm_of(first)) == (containers, files, swarm)
@@ -228,7 +228,7 @@ def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Pa
             options = json.loads(machine.read(str(paths.DAEMON_JSON)))
             assert options.keys() == {"max-concurrent-downloads", "dns", "log-driver", "log-opts"}
         backups.wait_stack(five, "daisy")
-        assert_well(made["daisy"])
+        assert_healthy(made["daisy"])
         wait_swarm(first, swarm, moved=REPLICAS)
 
         for machine in five:

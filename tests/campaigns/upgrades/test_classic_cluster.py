@@ -183,7 +183,7 @@ def consul_leader(machines: list[Machine]) -> Machine:
 def test_containers_of_an_overlay_run_again_after_all_lost_power(
     five: list[Machine], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Their network is in a Consul that starts beside their Engines."""
+    """Their network is in a Consul that starts alongside their Engines."""
     some, other = five[1], five[4]
     for machine in five:
         machine.kill()
@@ -240,7 +240,9 @@ def test_an_engine_waits_for_a_quorum_and_not_for_ever(five: list[Machine]) -> N
             machine.boot()
     cluster.wait_ready(five)
     wait_until(lambda: reaches(some, other), 30, "the containers to reach each other again")
-    assert int(other.sh(STARTS)) in (2, 3), "without its store, and in its turn; and for 20.10"
+    assert int(other.sh(STARTS)) in (2, 3), (
+        "without its store, and with the restart lock; and for 20.10"
+    )
 
 
 @pytest.fixture
@@ -266,9 +268,9 @@ def test_an_engine_that_lies_about_its_version_becomes_native(one: Machine) -> N
 
 @pytest.mark.parametrize("one", [("bookworm", "classic")], indirect=True)
 def test_classic_in_words_is_refused_to_it_and_it_runs(one: Machine) -> None:
-    sentence = wait_blocked(one)
-    assert "this build of Docker Engine 20.10.24" in sentence
-    assert "has no Consul in it" in sentence
+    message = wait_blocked(one)
+    assert "this build of Docker Engine 20.10.24" in message
+    assert "has no Consul in it" in message
     assert one.sh("docker info -f '{{.ServerVersion}}'").startswith("20.10.24")
     assert "cluster-store" not in one.read(str(paths.DAEMON_JSON))
     assert cluster.status(one)["steps"]["engine"]["state"] == "done"

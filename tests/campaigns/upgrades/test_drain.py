@@ -104,7 +104,7 @@ def test_the_leader_and_a_worker_are_taken_away(six: Serving) -> None:
 def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(
     lab: Lab, six: Serving
 ) -> None:
-    server, first = six.server(), six.site["worker-d1"]  # whose turn is the first
+    server, first = six.server(), six.site["worker-d1"]  # which is drained first
     six.bring_tasks_to(first)
     tasks = {name: traffic.tasks(server, name) for name in REPLICAS}
     specs = {name: traffic.inspect(server, name)["Spec"] for name in REPLICAS}
@@ -115,10 +115,10 @@ def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(
         server.run("nodeagent", "update", "--now")
         wait_stopped(six.nodes, "worker-d1: ")
         six.settle()
-        sentence = cluster.status(server)["sentence"]
-        print(sentence)
-        assert "cannot move: its new task fails" in sentence
-        assert "unhealthy" in sentence
+        message = cluster.status(server)["sentence"]
+        print(message)
+        assert "cannot move: its new task fails" in message
+        assert "unhealthy" in message
         # Here they are given up while they are still starting.
         said = first.run("nodeagent", "drain", "--timeout=4", check=False, timeout_s=120)
         print(said.stdout)

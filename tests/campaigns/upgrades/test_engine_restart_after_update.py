@@ -1,4 +1,4 @@
-"""An updated Engine is restarted: beside the real needrestart, and whoever has updated it."""
+"""An updated Engine is restarted: with the real needrestart, and whoever has updated it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.lab import cluster, repositories
 from tests.lab.lab import Lab, Machine
 from tests.lab.repositories import NEEDRESTART, SECURITY
 from tests.lab.units import invocation
-from tests.lab.updates import turn, version, wait_turn_over
+from tests.lab.updates import update_slot, version, wait_slot_released
 
 #: One of the Engine's packages that Debian does not have, so that an empty one can stand for it.
 PACKAGE = "runc-stable"
@@ -39,9 +39,9 @@ def server(lab: Lab, source: Path) -> Iterator[Machine]:
 
 
 def update_now(server: Machine) -> None:
-    before = turn(server)["number"]
+    before = update_slot(server)["number"]
     server.sh("nodeagent update --now", timeout_s=120)
-    wait_turn_over(server, before)
+    wait_slot_released(server, before)
     cluster.wait_ready([server])
 
 
@@ -55,7 +55,7 @@ def test_needrestart_restarts_other_units_but_not_the_one_that_updates(server: M
     assert before.isdisjoint(invocation(server, unit) for unit in units)
 
 
-def test_an_engine_that_was_left_running_is_restarted_in_a_turn(
+def test_an_engine_that_was_left_running_is_restarted_in_an_update_slot(
     server: Machine, source: Path
 ) -> None:
     deb = repositories.package(source, "1.2", name=PACKAGE)

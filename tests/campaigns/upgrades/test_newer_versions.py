@@ -20,7 +20,7 @@ from tests.lab.lab import Lab, Machine
 from tests.lab.membership import assert_one_swarm, wait_listed_ready
 from tests.lab.soak import Client, serve, wait_serving
 
-PLACES = {
+ADDRESSES = {
     **{f"server-v{number}": f"10.10.10.{10 + number}" for number in (1, 2, 3)},
     "worker-v1": "10.10.10.21",
 }
@@ -85,14 +85,14 @@ def four_old(lab: Lab) -> Iterator[list[Machine]]:
         "archive": lab.serve(archive),
         "sha256": cluster.digest(archive),
     }
-    data = cluster.cluster_file(lab, join=cluster.servers_of(PLACES), consul=consul)
-    with cluster.ready(cluster.make(lab, data, PLACES)) as machines:
-        wait_listed_ready(machines[0], PLACES)
+    data = cluster.cluster_file(lab, join=cluster.servers_of(ADDRESSES), consul=consul)
+    with cluster.ready(cluster.make(lab, data, ADDRESSES)) as machines:
+        wait_listed_ready(machines[0], ADDRESSES)
         serve(lab, machines)
         yield machines
 
 
-def test_a_snapshot_brings_back_what_all_servers_have_lost(four_old: list[Machine]) -> None:
+def test_a_snapshot_restores_what_all_servers_have_lost(four_old: list[Machine]) -> None:
     """The workers' tokens, too: nobody has to touch a worker."""
     assert_comes_back_from_a_snapshot(four_old)
 
@@ -161,7 +161,7 @@ def test_consul_is_upgraded_by_the_steps_that_the_docs_name(
                 said = give(lab, machine, consul)
                 assert said.returncode == 0, said.stdout
                 assert consul_of(machine) == versions.version(consul).partition("-")[0]
-    print(f"\nall steps on four nodes in {time.monotonic() - began:.0f} s: {client.tell(began)}")
+    print(f"\nall steps on four nodes in {time.monotonic() - began:.0f} s: {client.summary(began)}")
     print(f"no leader was known for {longest[0]:.1f} s at most")
     assert client.said["failed"] == 0
     assert longest[0] < ELECTION_S
@@ -197,7 +197,7 @@ def test_engines_are_upgraded_and_no_request_is_lost(
             assert said == versions.version(newest)
             wait_listed_ready(four_on_28[0], ENGINES)
             wait_serving(lab, four_on_28)
-    print(f"\nfour Engines in {time.monotonic() - began:.0f} s: {client.tell(began)}")
+    print(f"\nfour Engines in {time.monotonic() - began:.0f} s: {client.summary(began)}")
     print(f"no leader was known for {longest[0]:.1f} s at most")
     assert client.said["failed"] == 0
     assert longest[0] < ELECTION_S

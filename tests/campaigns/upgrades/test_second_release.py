@@ -13,7 +13,7 @@ from tests.lab import cluster, releases
 from tests.lab.discovery import passing, wait_listed
 from tests.lab.lab import Lab, Machine
 from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.release_updates import LONGEST_S, install_by_the_line, wait_one_build
+from tests.lab.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
 from tests.lab.soak import PORT, Client, serve
 from tests.lab.units import engine_pid, restarts_of
 from tests.lab.updates import wait_due
@@ -46,21 +46,21 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
 def test_one_server_gets_it_by_hand_and_all_others_follow(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
-    """While a server of the old release gives the turns, and after it."""
+    """While a server of the old release assigns the update slots, and after it."""
     assert {releases.version_on(machine) for machine in nodes} == {OLD_VERSION}
-    places = [f"{machine.address}:{PORT}" for machine in nodes]
-    wait_listed(nodes[0], passing("edge", *places), 90)
+    endpoints = [f"{machine.address}:{PORT}" for machine in nodes]
+    wait_listed(nodes[0], passing("edge", *endpoints), 90)
     engines = {machine.name: (engine_pid(machine), restarts_of(machine)) for machine in nodes}
     began = time.monotonic()
-    with Client(lab, nodes, tmp_path / "end", LONGEST_S) as client:
+    with Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
         install_by_the_line(lab, nodes[1])
 
         others = [machine for machine in nodes if machine is not nodes[1]]
         wait_due(others[0], others, f"nodeagent {OLD_VERSION} to {__version__}")
         nodes[0].run("nodeagent", "update", "--now")
         wait_one_build(nodes)
-    print(f"\nthree nodes in {time.monotonic() - began:.0f} s; a client: {client.tell(began)}")
+    print(f"\nthree nodes in {time.monotonic() - began:.0f} s; a client: {client.summary(began)}")
     assert client.said["failed"] == client.said["turned"] == 0
     assert {m.name: (engine_pid(m), restarts_of(m)) for m in nodes} == engines
     assert_one_swarm(nodes)
-    wait_listed(nodes[0], passing("edge", *places), 90)
+    wait_listed(nodes[0], passing("edge", *endpoints), 90)

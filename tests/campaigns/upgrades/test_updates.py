@@ -111,17 +111,17 @@ with open("/var/lib/apt/lists/lock", "w") as lock:
 """
 
 
-def keep_apt_busy_in_its_turn(server: Machine, machine: Machine) -> None:
+def keep_apt_busy_during_its_update(server: Machine, machine: Machine) -> None:
     """As Debian's apt-daily.service does at any time: until apt-get has failed there over it."""
 
     def is_in(phase: str) -> bool | Waiting:
-        turn = json.loads(cluster.consul_kv(server, "worker/updates"))
-        return (turn["node"], turn["phase"]) == (machine.name, phase) or Waiting(turn)
+        slot = json.loads(cluster.consul_kv(server, "worker/updates"))
+        return (slot["node"], slot["phase"]) == (machine.name, phase) or Waiting(slot)
 
     def runs_apt() -> bool:
         return machine.run("pgrep", "-x", "apt-get", check=False).returncode == 0
 
-    wait_until(lambda: is_in("drain"), 300, "its turn")
+    wait_until(lambda: is_in("drain"), 300, "its update slot")
     machine.run("systemd-run", "--quiet", "python3", "-c", HOLD)
     wait_until(lambda: is_in("update"), 120, "its update")
     wait_until(runs_apt, 120, "apt-get to meet the lock")
@@ -130,10 +130,10 @@ def keep_apt_busy_in_its_turn(server: Machine, machine: Machine) -> None:
 
 
 def order(machines: list[Machine]) -> list[str]:
-    """The nodes in the order of their last turns."""
-    turns = {machine.name: work(machine)["turn"] for machine in machines}
-    assert len(set(turns.values())) == len(machines), "each had a turn of its own"
-    return sorted(turns, key=lambda name: turns[name])
+    """The nodes in the order of their last update slots."""
+    slots = {machine.name: work(machine)["turn"] for machine in machines}
+    assert len(set(slots.values())) == len(machines), "each had a slot of its own"
+    return sorted(slots, key=lambda name: slots[name])
 
 
 def test_all_kinds_of_updates_one_node_at_a_time(
@@ -159,11 +159,11 @@ def test_all_kinds_of_updates_one_node_at_a_time(
     began = time.monotonic()
     with Client(lab, nodes, tmp_path / "end", ALL_S) as client:
         nodes[0].run("nodeagent", "update", "--now")
-        keep_apt_busy_in_its_turn(nodes[0], nodes[-1])
+        keep_apt_busy_during_its_update(nodes[0], nodes[-1])
         wait_updated(nodes, "2.5")
     took_s = time.monotonic() - began
     names = order(nodes)
-    print(f"{' > '.join(names)} in {took_s:.0f} s; a client outside: {client.tell(began)}")
+    print(f"{' > '.join(names)} in {took_s:.0f} s; a client outside: {client.summary(began)}")
     assert names[-1] == leader.split()[0]
     assert names[0].startswith("worker")
     for machine in nodes:
@@ -196,14 +196,14 @@ def test_all_kinds_of_updates_one_node_at_a_time(
         ),
     ],
 )
-def test_an_update_that_fails_is_named_everywhere(
+def test_an_update_that_fails_is_named_on_all_nodes(
     lab: Lab, nodes: list[Machine], source: Path, versions: tuple[str, str], script: str, why: str
 ) -> None:
     """Its cause is corrected, a better package published, and somebody asks again."""
     bad, good = versions
     *others, victim = nodes
     server = others[0]
-    cluster.on_all(others, f"apt-mark hold {repositories.KERNEL}")  # or they would get it in turn
+    cluster.on_all(others, f"apt-mark hold {repositories.KERNEL}")  # or they would get it, too
     repositories.publish(lab, source, repositories.SECURITY, bad, script)
     wait_due(server, [victim], repositories.KERNEL)
     server.run("nodeagent", "update", "--now")
@@ -212,7 +212,7 @@ def test_an_update_that_fails_is_named_everywhere(
     listed = server.run("docker", "node", "ls", "--format={{.Hostname}} {{.Status}}").stdout
     assert [line for line in listed.splitlines() if "Ready" not in line] in ([], ["worker-a Down"])
     repositories.publish(lab, source, repositories.SECURITY, good)
-    victim.sh(repositories.MEND_ENGINE, timeout_s=60)
+    victim.sh(repositories.REPAIR_ENGINE, timeout_s=60)
     cluster.wait_ready(nodes)
     wait_due(server, [victim], repositories.KERNEL)
     server.run("nodeagent", "update", "--now")

@@ -23,7 +23,7 @@ from tests.lab.membership import assert_one_swarm, wait_listed_ready
 from tests.lab.soak import PORT, Client, serve
 from tests.lab.units import engine_pid, restarts_of
 
-PLACES = {
+ADDRESSES = {
     **{f"server-u{number}": f"10.10.9.{10 + number}" for number in (1, 2, 3)},
     "worker-u1": "10.10.9.21",
 }
@@ -52,7 +52,7 @@ def keys(old: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def user_data(lab: Lab, release: Path, keys: Path, role: str) -> str:
     """A release's own, by which machines get that release."""
     agent = releases.source(lab, release)
-    data = cluster.cluster_file(lab, join=cluster.servers_of(PLACES), agent=agent)
+    data = cluster.cluster_file(lab, join=cluster.servers_of(ADDRESSES), agent=agent)
     (keys / "cluster.yaml").write_text(json.dumps(data))
     words = ("user-data", "--role", role, "--secrets", "secrets.json", "cluster.yaml")
     return ask(release, keys, *words)
@@ -64,10 +64,10 @@ def nodes(lab: Lab, old: Path, keys: Path) -> Iterator[list[Machine]]:
     texts = {role: user_data(lab, old, keys, role) for role in ("server", "worker")}
     machines = [
         lab.machine(name, address=address, user_data=texts[name.partition("-")[0]])
-        for name, address in PLACES.items()
+        for name, address in ADDRESSES.items()
     ]
     with cluster.ready(machines):
-        wait_listed_ready(machines[0], PLACES)
+        wait_listed_ready(machines[0], ADDRESSES)
         serve(lab, machines)
         yield machines
 
@@ -93,17 +93,17 @@ def test_a_cluster_takes_a_new_release_node_by_node(
         with looking([first]) as [looks]:
             for machine in others:
                 releases.install(lab, machine, cluster.release())
-    print(f"\nfour nodes in {time.monotonic() - began:.0f} s; a client: {client.tell(began)}")
+    print(f"\nfour nodes in {time.monotonic() - began:.0f} s; a client: {client.summary(began)}")
     assert looks.outcomes["ok"] > 0
-    assert [sentence for sentence in looks.blamed if "BROKEN" in sentence] == []
+    assert [message for message in looks.blamed if "BROKEN" in message] == []
     assert client.said["failed"] == client.said["turned"] == 0
     assert client.said["asked"] > 100
     assert {m.name: (engine_pid(m), restarts_of(m)) for m in nodes} == engines
     assert_one_swarm(nodes)
     for machine in nodes:
         assert machine.run("nodeagent", "apply", timeout_s=60).stdout.endswith("(0 changes made)\n")
-    places = [f"{machine.address}:{PORT}" for machine in nodes]
-    wait_listed(first, passing("edge", *places), 90)
+    endpoints = [f"{machine.address}:{PORT}" for machine in nodes]
+    wait_listed(first, passing("edge", *endpoints), 90)
 
 
 def test_an_image_with_the_old_releases_state_boots_with_the_new_one(
@@ -130,7 +130,7 @@ def test_consul_leaves_the_system_engine_with_the_next_boot_and_can_go_back(
         cluster.wait_ready(nodes)
         assert cluster.consul_pid(machine)
         assert machine.run(*system_engine, check=False).stdout == "inactive\n"
-    everybody = {*PLACES, "worker-u2"}
+    everybody = {*ADDRESSES, "worker-u2"}
     assert_one_swarm(nodes, everybody)
     for machine in (nodes[0], nodes[-1]):
         releases.install(lab, machine, old)

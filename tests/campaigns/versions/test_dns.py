@@ -22,7 +22,7 @@ from tests.lab.names import (
     assert_all_resolve,
     assert_outside_resolves_without_consul,
     assert_strangers_hear_nothing,
-    dns_sentence,
+    dns_message,
     do_without_resolved,
     start_containers,
 )
@@ -61,14 +61,14 @@ def worker(two: tuple[Machine, Machine]) -> Machine:
     return two[1]
 
 
-TAKE_BACK = "/usr/local/bin/take_back"
+UNDO_DRIVER = "/usr/local/bin/undo_driver"
 
 
 def undo(machine: Machine) -> str:
-    """Take it back; returns what was said."""
+    """Undo the agent's steps; returns what the driver printed."""
     machine.run("systemctl", "stop", "nodeagent")
-    cluster.install_driver(machine, TAKE_BACK)
-    return machine.run(TAKE_BACK, timeout_s=120).stdout
+    cluster.install_driver(machine, UNDO_DRIVER)
+    return machine.run(UNDO_DRIVER, timeout_s=120).stdout
 
 
 def assert_nothing_is_left(machine: Machine) -> None:
@@ -83,7 +83,7 @@ def assert_nothing_is_left(machine: Machine) -> None:
 
 def test_names_resolve_everywhere(two: tuple[Machine, Machine]) -> None:
     for machine in two:
-        assert "through systemd-resolved" in dns_sentence(machine)
+        assert "through systemd-resolved" in dns_message(machine)
         assert_all_resolve(machine)
 
 
@@ -143,7 +143,7 @@ def plain(two: tuple[Machine, Machine]) -> Machine:
 
 
 def test_without_resolved_names_resolve_everywhere(plain: Machine) -> None:
-    print(dns_sentence(plain))
+    print(dns_message(plain))
     assert_all_resolve(plain)
 
 

@@ -18,10 +18,10 @@ import pytest
 from nodeagent import paths
 from nodeagent.spec import engine_options
 from tests.lab import cluster, images
-from tests.lab.engine_store import ANEW, SETTLED, STORE, break_store
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine
+from tests.lab.network_db import ANEW, NETWORK_DB, SETTLED, break_network_db
 
 DRIVER = "/srv/engine_driver"
 FILE = str(paths.DAEMON_JSON)
@@ -49,7 +49,7 @@ class Done:
 
 @dataclass(frozen=True)
 class Stays:
-    """Nothing is written and nothing restarted; the sentence has these words."""
+    """Nothing is written and nothing restarted; the message has these words."""
 
     says: str
     state: str = "blocked"
@@ -85,7 +85,7 @@ class Row:
 
     @property
     def flavours(self) -> tuple[str, ...]:
-        """Where it is played: everywhere, or on one Engine of 20.10 and one that is newer.
+        """Where it is played: on all Engines, or on one Engine of 20.10 and one that is newer.
 
         Which ones, goes by its name, so that half of the rows that are alike meet each Engine.
         """
@@ -248,7 +248,7 @@ TABLE = [
     Row(name="bad-log-level", file={"log-level": "loud"}, outcome=Stays(REFUSES)),
     Row(name="engines-own-places", file={"data-root": "/var/lib/docker", "exec-root":
         "/var/run/docker", "storage-driver": "overlay2"}, outcome=Done()),
-    # -- what the spec asks beside it
+    # -- what the spec asks in addition
     Row(name="asked-and-already-there", file={**STOCK, "debug": True}, engine=asked(debug=True),
         restarted=True, outcome=Done({}, restarts=0, shows={"debug": True})),
     Row(name="asked-as-the-owner-has-it", file={"debug": True}, engine=asked(debug=True),
@@ -446,18 +446,18 @@ def play(machine: Machine, row: Row) -> Run:
 
 def judge(row: Row, flavour: str, run: Run) -> None:
     outcome, said = row.on(flavour), run.said
-    sentence = f"{said['state']}: {said['sentence']}"
-    assert re.search(outcome.says, said["sentence"], re.DOTALL), sentence
+    message = f"{said['state']}: {said['sentence']}"
+    assert re.search(outcome.says, said["sentence"], re.DOTALL), message
     assert not run.undone
     assert not [name for name in said["beside"] if "nodeagent" in name]
     if isinstance(outcome, Stays):
-        assert said["state"] == outcome.state, sentence
+        assert said["state"] == outcome.state, message
         assert said["fix"] or outcome.state != "blocked"
         assert run.new == run.old
         if outcome.runs:
             assert (said["active"], run.starts) == ("active", 0)
         return
-    assert (said["state"], said["active"], said["again"]) == ("done", "active", []), sentence
+    assert (said["state"], said["active"], said["again"]) == ("done", "active", []), message
     if outcome.restarts is not None:
         assert run.starts == outcome.restarts, said["changes"]
     old, new = (
@@ -682,29 +682,29 @@ def test_an_option_the_engine_hangs_over(engines: Engines, flavour: str) -> None
         machine.sh(f"rm -f {HANG} {QUICK}; systemctl daemon-reload; {FRESH}{ANEW}", timeout_s=60)
 
 
-def test_an_engine_that_its_own_store_keeps_from_starting(engines: Engines) -> None:
+def test_an_engine_that_its_own_network_db_keeps_from_starting(engines: Engines) -> None:
     (machine,) = engines.on("trixie")
     fresh(machine, Row(name="stuck", file=STOCK, restarted=True, outcome=Done()))
     assert drive(machine)["state"] == "done"
     try:
-        assert break_store(machine) == "failed"
+        assert break_network_db(machine) == "failed"
         assert "networks have same bridge name" in machine.journal("docker")[-4000:]
         said = drive(machine)
         assert (said["state"], said["active"], said["again"]) == ("done", "active", [])
         assert any(change.startswith("rename local-kv.db to") for change in said["changes"])
-        machine.sh(f"test -s {STORE}.set-aside; docker network create shop")
-        assert break_store(machine) == "failed"
-        before = machine.sh(f"sha256sum {STORE}")
+        machine.sh(f"test -s {NETWORK_DB}.set-aside; docker network create shop")
+        assert break_network_db(machine) == "failed"
+        before = machine.sh(f"sha256sum {NETWORK_DB}")
         said = drive(machine)
         assert (said["state"], said["again"]) == ("blocked", [])
         assert "your own networks are in it, too (shop)" in said["sentence"]
-        assert machine.sh(f"sha256sum {STORE}") == before
+        assert machine.sh(f"sha256sum {NETWORK_DB}") == before
     finally:
-        machine.sh(f"rm -f {STORE}; {FRESH}{ANEW}", timeout_s=60)
+        machine.sh(f"rm -f {NETWORK_DB}; {FRESH}{ANEW}", timeout_s=60)
 
 
 @pytest.mark.parametrize("flavour", ["classic", "bookworm", "sid"])
 def test_the_other_engines_get_over_it(engines: Engines, flavour: str) -> None:
     (machine,) = engines.on(flavour)
     fresh(machine, Row(name="stuck", file=STOCK, restarted=True, outcome=Done()))
-    assert break_store(machine) == "active"
+    assert break_network_db(machine) == "active"

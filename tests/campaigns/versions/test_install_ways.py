@@ -55,9 +55,9 @@ def unit_pid(machine: Machine, unit: str) -> str:
 
 def test_an_image_without_the_program_says_so(lab: Lab, data: dict[str, Any]) -> None:
     with booted(lab, "ways-bare", "10.10.0.42", {**data, "agent": {}}) as machine:
-        sentence = refused(machine)
-        assert "this image has no /opt/nodeagent/nodeagent baked in" in sentence
-        assert "set agent.url and agent.sha256, or agent.package" in sentence
+        message = refused(machine)
+        assert "this image has no /opt/nodeagent/nodeagent baked in" in message
+        assert "set agent.url and agent.sha256, or agent.package" in message
         assert_nothing_is_installed(machine)
 
 
@@ -132,9 +132,9 @@ def test_apt_is_killed_with_the_script_and_the_advice_is_followed(held: Machine)
 
 def test_machines_with_ufw_on_find_each_other(lab: Lab) -> None:
     """Only SSH and the Engine's port are open there (digitalocean/droplet-1-clicks)."""
-    places = {"server-ufw": "10.10.0.81", "worker-ufw": "10.10.0.82"}
-    file = cluster.cluster_file(lab, cluster="walled", servers=1, join=[places["server-ufw"]])
-    machines = cluster.make(lab, file, places)
+    addresses = {"server-ufw": "10.10.0.81", "worker-ufw": "10.10.0.82"}
+    file = cluster.cluster_file(lab, cluster="walled", servers=1, join=[addresses["server-ufw"]])
+    machines = cluster.make(lab, file, addresses)
     try:
         for machine in machines:
             inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")

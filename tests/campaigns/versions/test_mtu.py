@@ -9,7 +9,7 @@ from nodeagent import paths
 from nodeagent.spec.engine_options import DRIVER_MTU
 from tests.lab import cluster, pages
 from tests.lab.backups import wait_members
-from tests.lab.diagnosis import be_well
+from tests.lab.diagnosis import wait_healthy
 from tests.lab.lab import Lab, Machine
 from tests.lab.mtu import SIZE, carrying, fetched, set_mtu, wait_mtu
 
@@ -34,13 +34,13 @@ def test_1450_and_then_a_node_with_1400(lab: Lab) -> None:
         with carrying(lab, 1450):
             wait_mtu([server, worker], 1450)
             assert fetched(server, worker, "first") == SIZE
-            be_well(worker, 120)
-            assert fetched(server, worker, "red1", as_before, patience_s=5) < SIZE / 100
+            wait_healthy(worker, 120)
+            assert fetched(server, worker, "red1", as_before, timeout_s=5) < SIZE / 100
         smaller = narrow(lab, file, "worker-m2", "10.10.22.22", 1400)
         with carrying(lab, 1400), cluster.ready([smaller]):
             wait_mtu([server, worker, smaller], 1400)
             assert fetched(server, smaller, "second") == SIZE
-            assert fetched(server, smaller, "red2", as_before, patience_s=5) < SIZE / 100
+            assert fetched(server, smaller, "red2", as_before, timeout_s=5) < SIZE / 100
             smaller.sh("nodeagent leave", timeout_s=120)
         wait_members(server, ["server-m1", "worker-m1"])
         server.sh(pages.printed("network.md", "kv delete"))

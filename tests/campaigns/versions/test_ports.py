@@ -12,7 +12,7 @@ import pytest
 
 from nodeagent import paths
 from tests.lab import cluster, compose, images, repositories
-from tests.lab.diagnosis import be_well
+from tests.lab.diagnosis import wait_healthy
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine
 from tests.lab.published import (
@@ -33,7 +33,7 @@ from tests.lab.published import (
     wait_containers,
 )
 
-PLACES = {"server-p1": "10.10.21.11", "worker-p1": "10.10.21.21"}
+ADDRESSES = {"server-p1": "10.10.21.11", "worker-p1": "10.10.21.21"}
 FIREWALLD = (
     *("firewalld", "python3-firewall", "python3-nftables", "python3-dbus", "python3-gi", "libnm0"),
     *("libpam-systemd", "libatomic1", "libglib2.0-0t64", "gir1.2-glib-2.0", "gir1.2-nm-1.0"),
@@ -45,8 +45,8 @@ FIREWALLD = (
 @pytest.fixture(scope="module")
 def pair(lab: Lab) -> Iterator[list[Machine]]:
     """A server with 20 containers, and no `ports` in its spec so far."""
-    file = cluster.cluster_file(lab, servers=1, join=[PLACES["server-p1"]])
-    server, worker = cluster.make(lab, file, PLACES)
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-p1"]])
+    server, worker = cluster.make(lab, file, ADDRESSES)
     give_public_addresses(server)
     repositories.install(server, ("ufw",), FIREWALLD)
     for link in (server.root / "etc/systemd/system").rglob("*irewall*.service"):
@@ -82,7 +82,7 @@ def test_all_are_open_without_it_and_two_with_it(lab: Lab, pair: list[Machine]) 
     for asking in ("c80", "c8006", "c8009"):
         server.sh(f"docker exec {asking} nc -w 2 {server.address} 8001 -e true")
         server.sh(f"docker exec {asking} nc -w 2 {GATEWAY} {lab.url.rpartition(':')[2]} -e true")
-    be_well(server, 180)
+    wait_healthy(server, 180)
 
 
 def test_what_compose_publishes_later_is_closed_at_once(
@@ -150,15 +150,15 @@ def test_all_containers_are_back_after_a_reboot_with_the_agent(pair: list[Machin
 #: Prints how many connections a second, and how many MB a second, a port of this box's gives.
 LOAD = """
 import socket, sys, time
-place = (sys.argv[1], 8020)
+endpoint = (sys.argv[1], 8020)
 end, count = time.monotonic() + 1, 0
 while time.monotonic() < end:
-    with socket.create_connection(place) as connection:
+    with socket.create_connection(endpoint) as connection:
         connection.sendall(b"s")
         connection.recv(1)
     count += 1
 end, size = time.monotonic() + 1, 0
-with socket.create_connection(place) as connection:
+with socket.create_connection(endpoint) as connection:
     connection.sendall(b"l")
     while time.monotonic() < end:
         size += len(connection.recv(1 << 20))
@@ -178,7 +178,7 @@ while True:
 def test_it_costs_no_speed(
     lab: Lab, pair: list[Machine], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With and without the tables in turn, so that what else the box does meets both alike."""
+    """With and without the tables alternately, so that what else the box does meets both alike."""
     server = pair[0]
     give(server, {"ports": {"public": [8020]}}, "published 8020")
     server.sh(f"docker run -d --name load -p 8020:80 {cluster.BOX_IMAGE} sleep 999")
@@ -206,7 +206,7 @@ def test_it_costs_no_speed(
 
 
 @pytest.mark.parametrize("way", ["spec", "reset"])
-def test_it_is_taken_back_whole(lab: Lab, pair: list[Machine], way: str) -> None:
+def test_it_is_reverted_whole(lab: Lab, pair: list[Machine], way: str) -> None:
     server = pair[0]
     as_the_page_says(server)
     if way == "spec":

@@ -22,7 +22,7 @@ from nodeagent import paths
 from tests.lab import cluster, host, images, pages, repositories
 from tests.lab.account import let_in, make_laptop
 from tests.lab.backups import wait_said
-from tests.lab.diagnosis import be_well
+from tests.lab.diagnosis import wait_healthy
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import BRIDGE, GATEWAY, Lab, Machine
 from tests.lab.laptop import Laptop
@@ -240,7 +240,7 @@ def test_three_routed_subnets_and_a_fourth(provider: Provider) -> None:
     load_image(worker)
     wait_application(provider)
     assert_closed(provider)
-    be_well(worker, 180)
+    wait_healthy(worker, 180)
 
     # A node with open ports, as all are after an upgrade, stays in touch as it closes them.
     server = provider.machines["server2"]
@@ -268,8 +268,8 @@ def test_three_routed_subnets_and_a_fourth(provider: Provider) -> None:
 def test_addresses_without_a_subnet_behind_ufw_and_a_fourth(provider: Provider) -> None:
     provider.bits = 32
     provider.has_ufw = True
-    places = {"server1": "192.0.2.11", "worker1": "192.0.2.21", "worker2": "203.0.113.22"}
-    for name, address in places.items():
+    addresses = {"server1": "192.0.2.11", "worker1": "192.0.2.21", "worker2": "203.0.113.22"}
+    for name, address in addresses.items():
         provider.rent(name, address)
     assert "All 3 nodes are ready" in provider.bootstrap()
     deploy(provider)

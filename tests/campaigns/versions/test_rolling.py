@@ -63,7 +63,7 @@ def test_one_engine_at_a_time_and_every_request_is_answered(
     assert sorted(name for _, _, name in found) == sorted(machine.name for machine in five)
     longest = max(to - begin for begin, to, _ in found)
     print(f"five Engines in {took_s:.1f} s, one at a time, each away {longest:.1f} s at most")
-    print(f"a client meanwhile: {client.tell(since)}")
+    print(f"a client meanwhile: {client.summary(since)}")
     assert client.said["failed"] == 0
     assert client.said["asked"] > 100
     assert client.said["turned"] > 0, "nobody was ever away for the client: the test sees nothing"

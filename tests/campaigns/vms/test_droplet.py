@@ -27,7 +27,7 @@ def data(lab: Lab) -> dict[str, Any]:
 ON = "memory and swap accounting on (cgroup v2)"
 
 
-def kernel_sentence(status: dict[str, Any]) -> str:
+def kernel_message(status: dict[str, Any]) -> str:
     """What the step `kernel` says."""
     return str(status["steps"]["kernel"]["sentence"])
 
@@ -53,7 +53,7 @@ def test_a_stock_droplet_becomes_a_cluster_of_one(stock: Droplet) -> None:
     )
     assert asked == ADDRESS
     status = wait_ready(stock)
-    assert kernel_sentence(status) == ON
+    assert kernel_message(status) == ON
     info = json.loads(stock.run("docker", "info", "--format", "{{json .}}").stdout)
     assert (info["CgroupVersion"], info["MemoryLimit"], info["SwapLimit"]) == ("2", True, True)
     assert (info["Swarm"]["NodeAddr"], info["Swarm"]["ControlAvailable"]) == (ADDRESS, True)
@@ -162,10 +162,10 @@ def test_one_reboot_turns_memory_accounting_on(region: Region, data: dict[str, A
     droplet = region.droplet("forgetful", address=ADDRESS, user_data=text, image=image)
 
     def is_on() -> bool | Waiting:
-        status = droplet.glance(str(paths.STATUS))
+        status = droplet.try_read(str(paths.STATUS))
         if isinstance(status, Waiting):
             return status
-        said = kernel_sentence(json.loads(status))
+        said = kernel_message(json.loads(status))
         assert "cannot be turned on" not in said
         return said == ON or Waiting(said)
 
@@ -193,7 +193,7 @@ def test_a_kernel_that_cannot_account_is_told_and_not_rebooted(
     droplet = region.droplet("legacy", address=ADDRESS, user_data=text, image=image)
     try:
         droplet.boot()
-        said = kernel_sentence(wait_ready(droplet))
+        said = kernel_message(wait_ready(droplet))
         assert said == (
             "memory accounting is off (cgroup hybrid) and cannot be turned on: "
             f"kernel {droplet.sh('uname -r')} has it for cgroup v2 alone"

@@ -29,7 +29,7 @@ from tests.lab import (
     standin_images,
 )
 from tests.lab.account import let_in, make_laptop
-from tests.lab.droplet import PATIENCE_S, Droplet, Region
+from tests.lab.droplet import TIMEOUT_S, Droplet, Region
 from tests.lab.host import Waiting, run, wait_until
 from tests.lab.lab import BRIDGE, Lab, Machine
 from tests.lab.laptop import Laptop
@@ -77,7 +77,7 @@ class Reader:
             self.laptop.assign(command.text)
         else:
             is_later = command.text.startswith("curl http")  # "Some seconds later"
-            wait_until(prints_that, PATIENCE_S if is_later else 0, command.text)
+            wait_until(prints_that, TIMEOUT_S if is_later else 0, command.text)
 
 
 @contextlib.contextmanager
@@ -101,7 +101,7 @@ def asking(lab: Lab, address: str) -> Iterator[Counter[str]]:
 
 
 def is_idle(server: Droplet) -> bool:
-    """Whether the agent has compiled its program and taken the node's first picture."""
+    """Whether the agent has compiled its program and taken the node's first snapshot."""
     jobs = f"{paths.COMPILE_UNIT} {paths.BASELINE_UNIT}"
     script = f"test -e {paths.SNAPSHOTS} && ! systemctl is-active --quiet {jobs} && echo idle"
     return server.sh(script, check=False) == "idle"
@@ -137,14 +137,14 @@ def run_the_application(
 
 
 def test_the_readme(lab: Lab, region: Region, tmp_path: Path) -> None:
-    """Its machines have the README's addresses beside their own."""
+    """Its machines have the README's addresses in addition to their own."""
     [machines_txt] = [step for step in README if "# machines.txt" in step.text]
-    places = dict(re.findall(r"^(\w+) (192\.0\.2\.\d+)$", machines_txt.text, re.MULTILINE))
-    assert [*places] == [*NAMES]
+    addresses = dict(re.findall(r"^(\w+) (192\.0\.2\.\d+)$", machines_txt.text, re.MULTILINE))
+    assert [*addresses] == [*NAMES]
     key = make_laptop(tmp_path)
     reader = Reader(Laptop(lab, tmp_path), README)
     prepare = owners_account.without_a_registry(tmp_path)
-    first = json.dumps([f"ip address add {places['server1']}/24 dev eth1"])
+    first = json.dumps([f"ip address add {addresses['server1']}/24 dev eth1"])
     user_data = f"#cloud-config\nbootcmd: {first}\n"
     with contextlib.ExitStack() as undo:
         lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
@@ -156,18 +156,18 @@ def test_the_readme(lab: Lab, region: Region, tmp_path: Path) -> None:
         server.wait_cloud_init()
         source = lab.serve(images.repository(NFTABLES, "trixie"), "nftables")
         fetch = [f"curl -sSfO {source}/{package}.deb" for package in NFTABLES]
-        server.sh(f"cd /tmp; {'; '.join(fetch)}; dpkg --install *.deb", timeout_s=PATIENCE_S)
+        server.sh(f"cd /tmp; {'; '.join(fetch)}; dpkg --install *.deb", timeout_s=TIMEOUT_S)
         nodes: list[Node] = [server]
         for name in NAMES[1:]:
-            machine = lab.machine(name, address=places[name].replace("192.0.2", "10.10.0"))
+            machine = lab.machine(name, address=addresses[name].replace("192.0.2", "10.10.0"))
             undo.callback(machine.destroy)
-            let_in(machine, places[name], key)
+            let_in(machine, addresses[name], key)
             repositories.install(machine, NFTABLES)
             prepare(machine)
             machine.boot()
             nodes.append(machine)
         reader.follow(before="# hello.yaml")
-        run_the_application(reader, nodes, server, places["server1"], before=None)
+        run_the_application(reader, nodes, server, addresses["server1"], before=None)
 
 
 def test_the_quick_start(
@@ -190,9 +190,9 @@ def test_the_quick_start(
         reader.follow(before="status --cluster")
         worker = account.machine("worker2")
         assert isinstance(worker, Machine)
-        cluster.wait_ready([worker], PATIENCE_S)
+        cluster.wait_ready([worker], TIMEOUT_S)
         assert ":8310 for nodeagent" in worker.read("/var/log/cloud-init-output.log")
-        server.sh("nodeagent status --cluster --wait", timeout_s=PATIENCE_S)
+        server.sh("nodeagent status --cluster --wait", timeout_s=TIMEOUT_S)
         reader.follow()
         assert (account.droplets, account.firewalls, account.tags) == ({}, {}, {})
         assert not (tmp_path / "demo").exists()

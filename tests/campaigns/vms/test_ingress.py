@@ -36,15 +36,17 @@ def on_droplet(lab: Lab, file: dict[str, Any], role: Role) -> str:
 
 def test_with_encryption_and_through_ingress(lab: Lab, region: Region) -> None:
     """Also who reaches the ports of ingress, and what a service sees of its client."""
-    places: dict[Role, str] = {"server": "10.10.0.64", "worker": "10.10.0.65"}
-    file = cluster.cluster_file(lab, servers=1, join=[places["server"]], ports={"public": [80, 81]})
+    addresses: dict[Role, str] = {"server": "10.10.0.64", "worker": "10.10.0.65"}
+    file = cluster.cluster_file(
+        lab, servers=1, join=[addresses["server"]], ports={"public": [80, 81]}
+    )
     server, worker = droplets = [
         region.droplet(f"n-{role}", address=address, user_data=on_droplet(lab, file, role))
-        for role, address in places.items()
+        for role, address in addresses.items()
     ]
 
-    def ask(url: str, patience_s: int = 60) -> str:
-        return lab.run("curl", "-sm", str(patience_s), url, check=False, timeout_s=90).stdout
+    def ask(url: str, timeout_s: int = 60) -> str:
+        return lab.run("curl", "-sm", str(timeout_s), url, check=False, timeout_s=90).stdout
 
     def wait_answer(url: str) -> str:
         return server.wait(lambda: ask(url, 10).strip() or Waiting("none"), f"{url} to answer")
@@ -73,7 +75,7 @@ def test_with_encryption_and_through_ingress(lab: Lab, region: Region) -> None:
             assert len(ask(f"{by_server}/file", 10)) < SIZE / 100, "full packets go that way"
 
         assert ask(f"http://{PUBLIC}.64:8082/cgi-bin/who", 5) == ""
-        assert worker.sh(f"curl -sSm 20 http://{places['server']}:8082/cgi-bin/who")
+        assert worker.sh(f"curl -sSm 20 http://{addresses['server']}:8082/cgi-bin/who")
         proxy = pages.printed("network.md", "mode=host", {"IMAGE": f"{cluster.BOX_IMAGE} {SITE}"})
         server.sh(proxy.replace("create", "create -d --no-resolve-image", 1))
         assert wait_answer(f"http://{PUBLIC}.65/cgi-bin/who") == f"{PUBLIC}.1"

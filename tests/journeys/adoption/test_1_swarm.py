@@ -18,7 +18,7 @@ from tests.lab import (
 from tests.lab.handmade import (
     WATCHER,
     Handmade,
-    assert_well,
+    assert_healthy,
     assert_without_nodeagent,
     command,
     handmade,
@@ -52,7 +52,7 @@ def test_it_is_adopted_gets_its_options_and_is_given_back(made: Handmade) -> Non
     assert_without_nodeagent(made)
 
     made.laptop.must(command("", manager))
-    assert_well(made["daisy"])
+    assert_healthy(made["daisy"])
     assert (made.containers(), made.files(), swarm_of(manager)) == (containers, files, swarm)
 
     made.laptop.must(command("--options", manager))
@@ -78,7 +78,7 @@ def test_what_the_last_release_has_adopted_is_upgraded_and_given_back(
 
     for machine in made.machines.values():
         releases.install(lab, machine, cluster.release())
-    assert_well(made["daisy"])
+    assert_healthy(made["daisy"])
     assert (made.containers(), made.files(), swarm_of(manager)) == (containers, files, swarm)
 
     shutil.copy(cluster.release(), program)

@@ -9,7 +9,7 @@ from pathlib import Path
 from nodeagent import paths
 from tests.lab import backups, cluster, pages, sites
 from tests.lab.account import let_in, make_laptop
-from tests.lab.backups import KEPT, places
+from tests.lab.backups import KEPT, address_plan
 from tests.lab.lab import Lab
 from tests.lab.laptop import Laptop
 
@@ -24,7 +24,7 @@ def test_a_backup_of_each_format_by_bootstrap(lab: Lab, tmp_path: Path) -> None:
     (tmp_path / "demo/secrets.json").chmod(0o600)
     consul = cluster.cluster_file(lab)["consul"]
     (tmp_path / "demo/cluster.yaml").write_text(json.dumps({"consul": consul}))
-    new = places("f", 13, 1, 1)
+    new = address_plan("f", 13, 1, 1)
     (tmp_path / "machines.txt").write_text("".join(f"{name} {at}\n" for name, at in new.items()))
     laptop = Laptop(lab, tmp_path)
     for backup in sorted(KEPT.glob("*.backup")):

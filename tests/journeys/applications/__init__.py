@@ -1,1 +1,1 @@
-"""What containers get from their nodes: names, services, closed ports, large packets, room."""
+"""What nodes give their containers: names, services, closed ports, large packets, disk space."""

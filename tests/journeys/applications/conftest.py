@@ -49,7 +49,7 @@ def prepare(machine: Machine, authority: Path) -> None:
     registry.trust(machine, authority)
     helper = HELPER % tuple(registry.ACCOUNT.split(":"))
     machine.write("/usr/local/bin/docker-credential-lab", helper, 0o755)
-    helpers = {"credHelpers": {registry.PLACE: "lab"}}
+    helpers = {"credHelpers": {registry.ENDPOINT: "lab"}}
     machine.write("/root/.docker/config.json", json.dumps(helpers), 0o600)
 
 

@@ -8,10 +8,7 @@ import pytest
 
 from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.spec.engine_options import DRIVER_MTU
-from tests.lab import (
-    backups,
-    overlay_rows,
-)
+from tests.lab import backups, overlay_fdb
 from tests.lab.lab import Lab, Machine
 from tests.lab.mtu import SIZE, carrying, fetched
 
@@ -23,21 +20,21 @@ def test_a_large_answer_crosses_a_network_with_a_small_mtu(
     with carrying(lab, 1450):
         assert fetched(server, worker, "first") == SIZE
         as_before = f"-o {DRIVER_MTU}=1500"
-        assert fetched(server, worker, "control", as_before, patience_s=3) < SIZE / 100
+        assert fetched(server, worker, "control", as_before, timeout_s=3) < SIZE / 100
     backups.wait_said(server, "docker network rm -f first control && echo removed", "removed")
 
 
 @pytest.fixture
-def connected(server: Machine, worker: Machine) -> Iterator[overlay_rows.Pair]:
-    yield overlay_rows.connect(server, worker)
+def connected(server: Machine, worker: Machine) -> Iterator[overlay_fdb.Pair]:
+    yield overlay_fdb.connect(server, worker)
     server.sh(f"systemctl stop client {REPAIR_FDB.unit}; docker stack rm shop", check=False)
     worker.sh("systemctl stop echo", check=False)
 
 
-def test_forwarding_entries_that_were_deleted_come_back(connected: overlay_rows.Pair) -> None:
-    connected.have_mended()
-    rows = connected.rows()
-    assert len(rows) == 3, "the worker's db, web and load balancer"
-    for mac in rows:
+def test_forwarding_entries_that_were_deleted_come_back(connected: overlay_fdb.Pair) -> None:
+    connected.ensure_repair_runs()
+    entries = connected.entries()
+    assert len(entries) == 3, "the worker's db, web and load balancer"
+    for mac in entries:
         connected.delete(mac)
-    connected.wait_rows(rows, 30)
+    connected.wait_entries(entries, 30)

@@ -25,11 +25,11 @@ def cleared(pair: list[Machine]) -> Iterator[None]:
 
 
 def test_all_nodes_list_what_runs_on_any(pair: list[Machine]) -> None:
-    places = [start(machine, "web", 8080) for machine in pair]
+    endpoints = [start(machine, "web", 8080) for machine in pair]
     for machine in pair:
-        wait_listed(machine, passing("web", *places))
+        wait_listed(machine, passing("web", *endpoints))
     shown = pair[0].run("nodeagent", "services").stdout
-    assert shown.splitlines()[0].split()[:3] == ["ok", "web", places[0]]
+    assert shown.splitlines()[0].split()[:3] == ["ok", "web", endpoints[0]]
     records = pair[1].sh("dig +short SRV web.service.consul")
     assert {line.split()[2] for line in records.splitlines()} == {"8080"}
     assert len(records.splitlines()) == len(pair)
@@ -153,8 +153,8 @@ def test_a_compose_file_by_compose_and_by_the_swarm(pair: list[Machine], tmp_pat
     wait_listed(server, {})
     server.write("/root/shop.yaml", compose.FILE)
     server.run("docker", "stack", "deploy", "--resolve-image=never", "-c", "/root/shop.yaml", "it")
-    places = [f"{machine.address}:{compose.PORT}" for machine in pair]
-    wait_listed(server, passing("shop", *places), 60)
+    endpoints = [f"{machine.address}:{compose.PORT}" for machine in pair]
+    wait_listed(server, passing("shop", *endpoints), 60)
     server.run("docker", "stack", "rm", "it")
     wait_listed(server, {}, 60)
 
@@ -176,8 +176,8 @@ def test_a_client_that_asks_first_meets_no_dead_task(pair: list[Machine]) -> Non
         *(cluster.BOX_IMAGE, "sh", "-c", SERVER),
         timeout_s=120,
     )
-    places = [f"{machine.address}:8090" for machine in pair]
-    wait_listed(server, passing("shop-web", *places), 60)
+    endpoints = [f"{machine.address}:8090" for machine in pair]
+    wait_listed(server, passing("shop-web", *endpoints), 60)
     server.sh(
         "nohup sh -c 'while [ ! -e /root/enough ]; do "
         "set -- $(dig +short SRV shop-web.service.consul | shuf -n 1); "
@@ -186,7 +186,7 @@ def test_a_client_that_asks_first_meets_no_dead_task(pair: list[Machine]) -> Non
     )
     update = ("docker", "service", "update", "--quiet", "--force", "shop_web")
     server.run(*update, timeout_s=240)
-    wait_listed(server, passing("shop-web", *places), 60)
+    wait_listed(server, passing("shop-web", *endpoints), 60)
     server.sh("touch /root/enough; docker service rm shop_web")
     answers = server.read("/root/answers").split()
     print(f"{len(answers)} requests during the update")
@@ -198,7 +198,7 @@ def test_a_client_that_asks_first_meets_no_dead_task(pair: list[Machine]) -> Non
 def test_a_name_that_is_none_is_left_out_and_said(pair: list[Machine]) -> None:
     """On the container's own node; all nodes list the others."""
     worker = pair[1]
-    place = start(worker, "web", 8080)
+    endpoint = start(worker, "web", 8080)
     worker.run(
         *("docker", "run", "--detach", "--name=shop", "--publish=8081:80"),
         *("--env=SERVICE_NAME=shop//web", cluster.BOX_IMAGE, "sh", "-c", SERVER),
@@ -206,20 +206,20 @@ def test_a_name_that_is_none_is_left_out_and_said(pair: list[Machine]) -> None:
     said = "port 80 of shop is not in Consul"
     worker.sh(f"timeout {SETTLE_S} journalctl -fu nodeagent | grep -m 1 '{said}'", timeout_s=60)
     for machine in pair:
-        wait_listed(machine, passing("web", place))
+        wait_listed(machine, passing("web", endpoint))
     assert said in worker.run("nodeagent", "diagnose", check=False).stdout
     remove(worker, "web", "shop")
 
 
 def test_off_keeps_it_away(pair: list[Machine]) -> None:
     worker = pair[1]
-    place = start(worker, "web", 8080)
-    wait_listed(worker, passing("web", place))
+    endpoint = start(worker, "web", 8080)
+    wait_listed(worker, passing("web", endpoint))
     before = worker.read(str(paths.SPEC))
     worker.write(str(paths.SPEC), f"{before}\nservices: off\n")
     worker.sh("systemctl restart nodeagent", timeout_s=60)
     wait_listed(worker, {})
     worker.write(str(paths.SPEC), before)
     worker.sh("systemctl restart nodeagent", timeout_s=60)
-    wait_listed(worker, passing("web", place))
+    wait_listed(worker, passing("web", endpoint))
     remove(worker, "web")

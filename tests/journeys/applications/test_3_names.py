@@ -30,7 +30,7 @@ def node(pair: list[Machine]) -> Iterator[Machine]:
 
 
 def test_names_resolve_everywhere(node: Machine) -> None:
-    assert "through systemd-resolved" in names.dns_sentence(node)
+    assert "through systemd-resolved" in names.dns_message(node)
     names.assert_all_resolve(node)
 
 

@@ -69,7 +69,7 @@ def test_the_clusters_own_ports_answer_only_its_nodes(
     cluster.wait_ready([node, worker])
 
 
-def test_without_the_key_all_is_taken_back(lab: Lab, node: Machine) -> None:
+def test_without_the_key_all_is_reverted(lab: Lab, node: Machine) -> None:
     as_the_page_says(node)
     published.give(node, {}, "all that containers publish is open")
     assert "nodeagent" not in node.sh("nft list tables")

@@ -1,4 +1,4 @@
-"""When a disk is short of room, images go that no service needs any more, and no others."""
+"""When a disk is short of space, images go that no service needs any more, and no others."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ def test_an_old_version_goes_and_the_one_for_a_rollback_stays(
     pair = image_disk.Pair(server, worker, authority.parent)
     for version in (1, 2, 3):
         pair.versions.append(pair.publish(f"app:{version}"))
-        pair.deploy("app", f"{registry.PLACE}/app:{version}", "--with-registry-auth")
+        pair.deploy("app", f"{registry.ENDPOINT}/app:{version}", "--with-registry-auth")
         pair.wait_newest_judged()
-    worker.sh(f"docker container prune --force; fallocate --length 1G {image_disk.PLACE}/filler")
+    worker.sh(
+        f"docker container prune --force; fallocate --length 1G {image_disk.MOUNT_POINT}/filler"
+    )
     try:
         cluster.edit_spec(worker, disk={"keep_free": "90%"})
         cluster.wait_ready([worker])
-        pair.wait_sentence("no image can go")
+        pair.wait_message("no image can go")
         assert pair.versions_left() == pair.versions[1:]
         assert pair.id_of(images.BOX_IMAGE), "it was loaded by hand"
     finally:
-        worker.sh(f"rm {image_disk.PLACE}/filler")
+        worker.sh(f"rm {image_disk.MOUNT_POINT}/filler")
         cluster.edit_spec(worker, disk=None)

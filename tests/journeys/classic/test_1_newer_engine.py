@@ -42,10 +42,10 @@ def test_an_engine_upgraded_past_20_10_comes_up_and_the_node_says_what_it_can_be
     one.flavour = "trixie"
     one.boot()
 
-    sentence = wait_blocked(one)
+    message = wait_blocked(one)
     engine = FLAVOURS["trixie"].engine
-    assert f"cluster-store was removed in Docker Engine 23.0 and this is {engine}" in sentence
-    assert "swarm.mode: native" in sentence
+    assert f"cluster-store was removed in Docker Engine 23.0 and this is {engine}" in message
+    assert "swarm.mode: native" in message
     assert one.sh("docker info -f '{{.ServerVersion}}'").startswith(engine)
     assert "Failed" not in one.sh("journalctl -b -u docker.service -o cat --no-pager")
     assert "cluster-store" not in one.read(str(paths.DAEMON_JSON))

@@ -65,9 +65,9 @@ def test_what_compose_starts_is_in_consul(pair: list[Machine], tmp_path: Path) -
         }
     with compose.up(leads.lab, tmp_path, engine):
         runs_on = [machine for machine in pair if "shop" in machine.sh("docker ps")]
-        places = [f"{machine.address}:{compose.PORT}" for machine in runs_on]
-        assert len(places) == 1
-        wait_listed(leads, passing("shop", *places))
+        endpoints = [f"{machine.address}:{compose.PORT}" for machine in runs_on]
+        assert len(endpoints) == 1
+        wait_listed(leads, passing("shop", *endpoints))
     wait_listed(leads, {})
 
 
@@ -136,7 +136,7 @@ def test_a_rotation_and_an_update_restart_only_the_engine(server: Machine) -> No
 def test_containers_of_an_overlay_reach_each_other_also_after_a_power_cut(
     server: Machine, worker: Machine
 ) -> None:
-    """Their network is in a Consul that starts beside their Engines."""
+    """Their network is in a Consul that starts alongside their Engines."""
     classic_cluster.command(server, server, "network create -d overlay spanning")
     run_both(server, worker, server)
     wait_until(lambda: reaches(server, worker), 60, "the containers to reach each other")

@@ -19,10 +19,10 @@ from tests.lab import (
 )
 from tests.lab.classic_cluster import STARTS
 from tests.lab.discovery import SERVER, wait_listed
-from tests.lab.engine_store import STORE, break_store
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import wait_until
 from tests.lab.lab import Lab, Machine
+from tests.lab.network_db import NETWORK_DB, break_network_db
 
 SYSTEM_DOCKER = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
 
@@ -45,7 +45,7 @@ def test_a_stock_machine_becomes_a_node_with_one_start_of_its_engine(machine: Ma
 
 
 def test_the_system_engine_leaves_the_network_alone(machine: Machine) -> None:
-    """As it starts with nothing in it, as beside a classic Swarm, and when it is stopped."""
+    """As it starts with nothing in it, as with a classic Swarm, and when it is stopped."""
     docker0, engine = "cat /sys/class/net/docker0/ifindex", paths.SYSTEM_ENGINE_UNIT
     before = machine.sh(docker0)
     machine.sh(f"systemctl stop nodeagent; {SYSTEM_DOCKER} rm -f consul || :", check=False)
@@ -68,7 +68,7 @@ def test_the_system_engine_leaves_the_network_alone(machine: Machine) -> None:
     cluster.wait_ready([machine])
 
 
-#: Turns a container's health over, and tells how long after the Engine's event its name followed.
+#: Toggles a container's health, and tells how long after the Engine's event its name followed.
 FOLLOW = """
 import json, socket, subprocess, time
 
@@ -137,18 +137,18 @@ def test_an_option_that_the_engine_does_not_know_changes_nothing(machine: Machin
     assert "no-such-option" in said
 
 
-def test_an_option_that_the_engine_dies_of_is_taken_back(machine: Machine) -> None:
+def test_an_option_that_the_engine_dies_of_is_reverted(machine: Machine) -> None:
     said = apply_options(machine, "bridge: nosuchbr0")
     assert re.search("back on its last good options.*nosuchbr0 must be created manually", said)
 
 
 @pytest.mark.parametrize("machine", ["trixie"], indirect=True)
-def test_a_store_that_keeps_engine_26_from_starting_is_set_aside(machine: Machine) -> None:
+def test_a_network_db_that_keeps_engine_26_from_starting_is_moved_away(machine: Machine) -> None:
     machine.sh("systemctl stop nodeagent")
-    assert break_store(machine) == "failed"
+    assert break_network_db(machine) == "failed"
     machine.sh("systemctl start nodeagent", timeout_s=60)
     cluster.wait_ready([machine])
-    machine.sh(f"test -s {STORE}.set-aside")
+    machine.sh(f"test -s {NETWORK_DB}.set-aside")
 
 
 def test_the_agent_reads_in_its_sandbox_why_the_engine_has_died(machine: Machine) -> None:

@@ -27,7 +27,7 @@ def test_four_machines_form_one_swarm(four: list[Machine]) -> None:
     assert "join Consul through" in "".join(machine.journal("nodeagent") for machine in four)
 
 
-def test_all_modules_are_compiled_beside_the_first_agent(four: list[Machine]) -> None:
+def test_all_modules_are_compiled_while_the_first_agent_runs(four: list[Machine]) -> None:
     machine = four[0]
     unit = paths.COMPILE_UNIT
     wait_until(lambda: machine.sh(f"systemctl is-active {unit} || :") == "inactive", 60, "its end")

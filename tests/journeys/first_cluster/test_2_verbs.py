@@ -57,8 +57,8 @@ def test_the_timeline_tells_how_each_node_became_ready(four: list[Machine]) -> N
     lines = server.run("nodeagent", "timeline").stdout.splitlines()
     assert lines[0].startswith(f"{server.name}: ready {own['ready_s']:.1f} s after")
     assert max(map(len, lines)) <= 80
-    picture = server.run("nodeagent", "timeline", "--cluster", "--svg", "-").stdout
-    names = {each.text for each in ElementTree.fromstring(picture).iter() if each.text}
+    svg = server.run("nodeagent", "timeline", "--cluster", "--svg", "-").stdout
+    names = {each.text for each in ElementTree.fromstring(svg).iter() if each.text}
     assert {machine.name for machine in four} < names
     refused = worker.run("nodeagent", "timeline", "--cluster", check=False)
     assert (refused.returncode, refused.stdout) == (Exit.USAGE, "")

@@ -16,7 +16,7 @@ from tests.lab.lab import Lab, Machine
 from tests.lab.membership import assert_one_swarm
 from tests.lab.packed import pack, verify
 
-PLACES = cluster.PAIR
+ADDRESSES = cluster.PAIR
 
 
 # What a clone of a server would bring along, on any machine of the lab.
@@ -30,7 +30,7 @@ OF_A_MEMBER = {
 
 @pytest.fixture(scope="module")
 def data(lab: Lab) -> dict[str, Any]:
-    return cluster.cluster_file(lab, servers=1, join=cluster.servers_of(PLACES))
+    return cluster.cluster_file(lab, servers=1, join=cluster.servers_of(ADDRESSES))
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +57,7 @@ def image(
 
 def from_image(lab: Lab, image: Path, data: Mapping[str, Any]) -> list[Machine]:
     asking = {"address": "metadata:private", "datacenter": "metadata:region", "agent": {}}
-    machines = cluster.make(lab, {**data, **asking}, PLACES, layers=[image / "upper"])
+    machines = cluster.make(lab, {**data, **asking}, ADDRESSES, layers=[image / "upper"])
     for machine in machines:
         host.run("cp", "-a", f"{image / 'volumes'}/.", machine.volumes, timeout_s=120)
         card = {"ipv4": {"ip_address": machine.address}, "mac": "", "type": "private"}

@@ -13,7 +13,7 @@ from tests.lab.laptop import Laptop
 from tests.lab.owners_pair import NFTABLES
 from tests.lab.units import engine_pid
 
-PLACES = {"server1": "192.0.2.11", "worker1": "192.0.2.21"}
+ADDRESSES = {"server1": "192.0.2.11", "worker1": "192.0.2.21"}
 BOOTSTRAP = "nodeagent bootstrap demo machines.txt"
 
 
@@ -38,13 +38,13 @@ def bake(lab: Lab, machine: Machine) -> None:
 def test_the_advice_renames_them_and_the_options_stay(lab: Lab, tmp_path: Path) -> None:
     key = make_laptop(tmp_path)
     (tmp_path / "bin/nodeagent").symlink_to(cluster.release())
-    lines = [f"{name} {address}\n" for name, address in PLACES.items()]
+    lines = [f"{name} {address}\n" for name, address in ADDRESSES.items()]
     (tmp_path / "machines.txt").write_text("".join(lines))
     laptop = Laptop(lab, tmp_path)
     lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
     machines: list[Machine] = []
     try:
-        for name, address in PLACES.items():
+        for name, address in ADDRESSES.items():
             machines.append(lab.machine(name, address=address.replace("192.0.2", "10.10.0")))
             let_in(machines[-1], address, key)
             repositories.install(machines[-1], NFTABLES)
@@ -63,7 +63,7 @@ def test_the_advice_renames_them_and_the_options_stay(lab: Lab, tmp_path: Path) 
 
         said = laptop.must(BOOTSTRAP)
         assert "server1: the cluster takes from its baked image: consul, engine" in said
-        assert server.sh("docker node ls --format '{{.Hostname}}'").split() == [*PLACES]
+        assert server.sh("docker node ls --format '{{.Hostname}}'").split() == [*ADDRESSES]
         for machine in machines:
             assert "baked=yes" in machine.sh("docker info --format '{{.Labels}}'")
         assert engine_pid(server) == engine

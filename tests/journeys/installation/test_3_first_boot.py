@@ -36,9 +36,9 @@ def test_a_program_with_a_wrong_digest_is_not_run(lab: Lab, data: dict[str, Any]
     with booted(
         lab, "ways-wrong", "10.10.0.41", {**data, "agent": {"url": url, "sha256": wrong}}
     ) as machine:
-        sentence = refused(machine)
-        assert f"{url} has the sha256 {cluster.digest(served)}, not {wrong}" in sentence
-        assert "nothing of it was run (correct agent.url or agent.sha256" in sentence
+        message = refused(machine)
+        assert f"{url} has the sha256 {cluster.digest(served)}, not {wrong}" in message
+        assert "nothing of it was run (correct agent.url or agent.sha256" in message
         assert machine.run("test", "-e", "/root/it-was-run", check=False).returncode == 1
         assert_nothing_is_installed(machine)
 

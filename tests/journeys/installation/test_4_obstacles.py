@@ -125,30 +125,30 @@ def alone(booted: Alone) -> Alone:
 
 
 def test_a_wrong_spec(alone: Alone) -> None:
-    machine, sentence = alone.machine, "did you mean datacenter?"
+    machine, message = alone.machine, "did you mean datacenter?"
     alone.spec(alone.good.replace("datacenter", "datacentre"))
     before = machine.sh(KEPT)
     code, said = alone.apply()
     assert code == Exit.BAD_SPEC
-    assert sentence in said
+    assert message in said
     assert SPEC in said
     state, text = alone.unit()
     assert state == "failed"
-    assert sentence in text
+    assert message in text
     assert machine.run("nodeagent", "validate", check=False).returncode == Exit.BAD_SPEC
     assert machine.sh(KEPT) == before
     assert cluster.swarm(machine)["LocalNodeState"] == "inactive"
 
 
-def blocked(alone: Alone, *sentences: str) -> None:
+def blocked(alone: Alone, *messages: str) -> None:
     """Both `apply` and the unit say all this, and `apply` exits with BLOCKED."""
     code, said = alone.apply(60)
     assert code == Exit.BLOCKED, said
     state, text = alone.unit()
     assert state == "active"
-    for sentence in sentences:
-        assert sentence in said
-        assert sentence in text
+    for message in messages:
+        assert message in said
+        assert message in text
 
 
 def test_a_consul_of_another_datacenter_is_here_already(alone: Alone, lab: Lab) -> None:

@@ -19,11 +19,11 @@ from tests.lab.sites import Site
 
 @pytest.fixture(scope="package")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    places = {**cluster.SERVERS, **cluster.WORKERS}
+    addresses = {**cluster.SERVERS, **cluster.WORKERS}
     keys: dict[str, Any] = {"join": [servers_name.NAME], "backups": {"every": "never"}}
     with sites.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
-        made.user_data(places)
-        made.make(places)
+        made.user_data(addresses)
+        made.make(addresses)
         servers_name.publish(made)
         made.boot(made.all)
         cluster.wait_ready(made.all)

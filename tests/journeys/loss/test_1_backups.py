@@ -6,7 +6,7 @@ import re
 
 from nodeagent import paths
 from tests.lab import backups, cluster, pages
-from tests.lab.backups import ask_for, listed, opened, wait_everywhere, wait_said
+from tests.lab.backups import ask_for, listed, opened, wait_on_all_nodes, wait_said
 from tests.lab.host import Waiting, wait_until
 from tests.lab.sites import Site
 
@@ -17,7 +17,7 @@ def test_they_are_taken_and_copied_by_themselves(site: Site) -> None:
     worker = site["worker1"]
     ask_for(site, every="1m")
     first = wait_until(lambda: listed(worker)["backups"] or Waiting("none"), 150, "a backup")
-    wait_everywhere(site, first[0]["name"])
+    wait_on_all_nodes(site, first[0]["name"])
     wait_said(worker, "nodeagent status --cluster", "old, and is only in the cluster")
     assert cluster.on_all(site.servers, engines) == before
     print(worker.sh("nodeagent backup; nodeagent status --cluster"))

@@ -9,7 +9,7 @@ from tests.lab import (
     backups,
     cluster,
 )
-from tests.lab.diagnosis import be_well
+from tests.lab.diagnosis import wait_healthy
 from tests.lab.host import wait_until
 from tests.lab.looks import looking
 from tests.lab.membership import assert_one_swarm, wait_listed_ready
@@ -25,13 +25,13 @@ def test_an_election_is_no_fault(site: Site) -> None:
     address = leader(site.servers[0])
     [leading] = [server for server in site.servers if server.address == address]
     others = [server for server in site.servers if server is not leading]
-    be_well(others[0], 150)
+    wait_healthy(others[0], 150)
     with looking(others[:1]) as [looks]:
         leading.run("systemctl", "restart", paths.CONSUL_UNIT)
         wait_led_by(site.servers)
         cluster.wait_ready(site.all)
     assert looks.outcomes
-    assert [sentence for sentence in looks.blamed if "BROKEN" in sentence] == []
+    assert [message for message in looks.blamed if "BROKEN" in message] == []
 
 
 def test_two_servers_lose_power(site: Site) -> None:

@@ -44,8 +44,8 @@ def listed(manager: Machine) -> list[dict[str, Any]]:
 
 def assert_all_know(machines: list[Machine]) -> None:
     """Every node is listed once, at the address that it has, by Consul, its raft and the Swarm."""
-    places = {machine.name: machine.address for machine in machines}
-    servers = {name: at for name, at in places.items() if name.startswith("server")}
+    addresses = {machine.name: machine.address for machine in machines}
+    servers = {name: at for name, at in addresses.items() if name.startswith("server")}
 
     def known() -> bool | Waiting:
         try:
@@ -61,7 +61,9 @@ def assert_all_know(machines: list[Machine]) -> None:
             if each.get("ManagerStatus")
         }
         seen = (in_swarm, managers, catalogue(machines[0]), peers(machines[0]))
-        return seen == (sorted(places.items()), servers, places, servers) or Waiting(str(seen))
+        return seen == (sorted(addresses.items()), servers, addresses, servers) or Waiting(
+            str(seen)
+        )
 
     wait_until(known, 60, "everybody to be known where it is")
     names = {machine.name for machine in machines}
@@ -69,7 +71,7 @@ def assert_all_know(machines: list[Machine]) -> None:
     assert_one_swarm(machines)
 
 
-def test_a_worker_keeps_its_place_at_another_address(site: Site) -> None:
+def test_a_worker_keeps_its_id_and_labels_at_another_address(site: Site) -> None:
     server, worker = site["server1"], site["worker1"]
     before = cluster.swarm(worker)["NodeID"]
     server.run("docker", "node", "update", "--label-add", "rack=7", before)

@@ -1,4 +1,4 @@
-"""A server becomes a worker and a server again; members leave, and others come in their place."""
+"""A server becomes a worker and a server again; members leave, and others replace them."""
 
 from __future__ import annotations
 

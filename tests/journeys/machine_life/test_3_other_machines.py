@@ -41,7 +41,7 @@ def assert_never_blinked(machine: Machine, before: list[str]) -> None:
     cluster.wait_ready([machine], 1)
 
 
-def test_a_clone_joins_as_itself_beside_the_original(lab: Lab, pair: list[Machine]) -> None:
+def test_a_clone_joins_as_itself_while_the_original_runs(lab: Lab, pair: list[Machine]) -> None:
     original = pair[1]
     before = state(original)
     copy = clone(lab, original, *next(iter(CLONE.items())))

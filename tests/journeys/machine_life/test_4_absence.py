@@ -26,18 +26,18 @@ ASK_FOR_TOKEN = "; (rm [^,]*), and it asks for another"
 
 
 def wait_blocked(machine: Machine, step: str) -> str:
-    def sentence() -> str | Waiting:
+    def message() -> str | Waiting:
         said = str(cluster.status(machine).get("sentence"))
         return said if said.startswith(f"blocked at {step}: ") else Waiting(said)
 
-    return wait_until(sentence, 180, f"{machine.name} to say what is wrong")
+    return wait_until(message, 180, f"{machine.name} to say what is wrong")
 
 
 def follow(machine: Machine, step: str, command: str) -> None:
     """Type what a node says once it is blocked at this step: the group in the pattern `command`."""
-    sentence = wait_blocked(machine, step)
-    found = re.search(command, sentence)
-    assert found, sentence
+    message = wait_blocked(machine, step)
+    found = re.search(command, message)
+    assert found, message
     machine.sh(found[1], timeout_s=120)
 
 
@@ -124,13 +124,13 @@ def test_the_only_servers_consul_cannot_read_its_database(server: Machine, worke
     assert cluster.swarm(server)["Cluster"]["ID"] == swarm_id
 
     def way_back() -> str | Waiting:
-        sentence = str(cluster.status(server).get("sentence"))
-        named = re.search("tokens: worker1; .*on each of them: (.+)$", sentence)
-        return named[1] if named else Waiting(sentence)
+        message = str(cluster.status(server).get("sentence"))
+        named = re.search("tokens: worker1; .*on each of them: (.+)$", message)
+        return named[1] if named else Waiting(message)
 
     printed = wait_until(way_back, 120, "the server to name its worker")
     wait_until(functools.partial(finds, server, "lost its data"), 60, "diagnose there")
-    # Its Consul remembers for 30 s that there was a token.
+    # Its Consul caches for 30 s that there was a token.
     wait_until(functools.partial(finds, worker, "lost all its data"), 90, "diagnose here")
     worker.sh(printed)
     cluster.wait_ready([server, worker])
@@ -138,7 +138,7 @@ def test_the_only_servers_consul_cannot_read_its_database(server: Machine, worke
     assert sorted(cluster.swarm_nodes(server)) == ["server1", "worker1"]
 
     def is_whole() -> bool | Waiting:
-        sentence = str(cluster.status(server).get("sentence"))
-        return "Consul has lost" not in sentence or Waiting(sentence)
+        message = str(cluster.status(server).get("sentence"))
+        return "Consul has lost" not in message or Waiting(message)
 
     wait_until(is_whole, 60, "the server to see that its worker is back")

@@ -1,4 +1,4 @@
-"""What docs/operations.md says of updates, beside Debian's other updaters."""
+"""What docs/operations.md says of updates, alongside Debian's other updaters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine
 from tests.lab.pages import printed
 from tests.lab.repositories import LIBRARY
-from tests.lab.updates import turn, version, wait_due, wait_turn_over
+from tests.lab.updates import update_slot, version, wait_due, wait_slot_released
 
 
 def set_updates(machines: list[Machine], updates: dict[str, Any] | None) -> None:
@@ -96,14 +96,14 @@ def test_in_the_window_the_worker_is_updated_and_the_only_server_is_not(
     worker.sh(f"docker run --detach --restart always --name own {cluster.BOX_IMAGE} sleep 9999")
     boot = worker.read(str(paths.BOOT_ID))
     set_updates(pair, of_the_page(window=this_hour(), packages=["security"], reboot="never"))
-    wait_turn_over(server, 0)
+    wait_slot_released(server, 0)
     assert (version(server, LIBRARY), version(worker, LIBRARY)) == ("1", "2")
     assert f"drain {worker.name}" in server.journal("nodeagent")
     assert cluster.swarm_nodes(server)[worker.name]["Availability"] == "Pause"
     assert worker.sh("docker ps --format {{.Names}}") == "own"
     assert worker.read(str(paths.BOOT_ID)) == boot
     assert "to begin now:" in server.sh("nodeagent update", timeout_s=120)
-    assert turn(server)["node"] == ""
+    assert update_slot(server)["node"] == ""
     server.sh(f"docker node update --availability active {worker.name}")
 
 
@@ -131,7 +131,7 @@ def test_both_get_a_newer_engine_and_a_newer_consul(
         expected = [f"Docker Engine {engine}", "none is due here"] * len(pair)
         return all(map(str.startswith, said, expected)) or Waiting(said)
 
-    wait_until(are_updated, 400, "both turns to be over")
+    wait_until(are_updated, 400, "both update slots to be over")
     assert programs.isdisjoint(machine.read(str(paths.CONSUL_BINARY_OF)) for machine in pair)
 
 

@@ -24,10 +24,10 @@ from tests.lab.intruder import (
     ask,
     disguises,
     disk,
+    dump_daemon_memory,
     gather,
     managers_secret,
     own_token,
-    remember,
     search,
     servers_secrets,
     store,
@@ -235,8 +235,8 @@ def test_a_worker_gets_no_token_in_anothers_name(four: list[Machine], loot: Loot
         as_server(server, f"kv/{PREFIX}enrol/server1", "DELETE")
         as_server(server, f"kv/{PREFIX}enrol/{worker.name}", "PUT", kept)
     for node in ("server1", "other"):
-        place = f"kv/{PREFIX}nodes/{node}/token"
-        said = ask(worker, "PUT", place, loot.request(str(uuid.uuid4())), token=loot.own)
+        kv_path = f"kv/{PREFIX}nodes/{node}/token"
+        said = ask(worker, "PUT", kv_path, loot.request(str(uuid.uuid4())), token=loot.own)
         assert said.status == 403
     assert is_known(worker, loot.own)
 
@@ -248,23 +248,23 @@ def test_a_worker_has_nothing_of_what_is_the_servers(
     named = servers_secrets(four[:3])
     for machine, tokens in ((server, (own_token(server),)), (worker, loot.tokens)):
         gather(machine, tokens, tmp_path / machine.name / "told")
-        remember(machine, tmp_path / machine.name / "memory")
+        dump_daemon_memory(machine, tmp_path / machine.name / "memory")
 
     def found(machine: Machine) -> dict[str, set[str]]:
         return search(named, tmp_path / machine.name, *disk(machine))
 
     assert found(worker) == {}
 
-    # The control: on a server the same search finds what is there, in every kind of place.
-    places = {Path(file).name: names for file, names in found(server).items()}
+    # The control: on a server the same search finds what is there, in every kind of source.
+    by_file = {Path(file).name: names for file, names in found(server).items()}
     key = "seed 0 in base64"
-    assert key in places["secrets.json"]
-    assert key in places["user-data.txt"]
-    assert key in places["agent"], "in the agent's memory"
-    assert "server token" in places["consul"], "in Consul's memory"
-    assert "key of server1" in places["node.pem"], "base64 in lines"
-    assert "managers' join token" in places["api.1.kv_?recurse"], "base64 in Consul's answer"
-    assert "managers' join token" in places["raft.db"]
+    assert key in by_file["secrets.json"]
+    assert key in by_file["user-data.txt"]
+    assert key in by_file["agent"], "in the agent's memory"
+    assert "server token" in by_file["consul"], "in Consul's memory"
+    assert "key of server1" in by_file["node.pem"], "base64 in lines"
+    assert "managers' join token" in by_file["api.1.kv_?recurse"], "base64 in Consul's answer"
+    assert "managers' join token" in by_file["raft.db"]
 
 
 def test_the_search_sees_through_disguises(tmp_path: Path) -> None:

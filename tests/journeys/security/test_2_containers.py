@@ -125,9 +125,9 @@ def test_a_container_with_the_hosts_network_is_told_names_only(
 
 
 def test_root_alone_writes_what_a_node_goes_by(four: list[Machine]) -> None:
-    places = "/etc/nodeagent /var/lib/nodeagent /opt/nodeagent"
+    directories = "/etc/nodeagent /var/lib/nodeagent /opt/nodeagent"
     for machine in (four[0], four[-1]):
-        assert int(machine.sh(f"find {places} | wc -l")) > 100
-        others = f"find {places} ! -type l ( ! -uid 0 -o -perm /022 )"
+        assert int(machine.sh(f"find {directories} | wc -l")) > 100
+        others = f"find {directories} ! -type l ( ! -uid 0 -o -perm /022 )"
         found = machine.run(*others.split()).stdout.splitlines()
         assert [path for path in found if "/engine/data/" not in path] == []

@@ -25,8 +25,8 @@ from tests.lab.intruder import (
 )
 from tests.lab.lab import Machine
 
-#: Where secrets may be, and on which machines each place has some; all are root's, for root alone.
-EVERYWHERE = {
+#: Where secrets may be, and on which machines each path has some; all are root's, for root alone.
+ON_ALL_NODES = {
     "/etc/nodeagent/secrets.json",
     "/var/lib/nodeagent/node-token.json",
     "/var/lib/nodeagent/consul/tokens.json",
@@ -44,8 +44,8 @@ EVERYWHERE = {
     "/run/cloud-init/combined-cloud-config.json",
 }
 ALLOWED = {
-    "worker": EVERYWHERE,
-    "server": EVERYWHERE
+    "worker": ON_ALL_NODES,
+    "server": ON_ALL_NODES
     | {
         "/var/lib/nodeagent/consul/data/raft/raft.db",
     },
@@ -81,10 +81,10 @@ def test_secrets_stand_in_files_of_roots_alone(
     used, wrong = set(), []
     for file, names in search(canaries, *disk(machine)).items():
         path, seen = path_in(machine, file), Path(file).stat()
-        places = {place for place in allowed | SOMETIMES if fnmatch.fnmatch(path, place)}
-        used |= places
+        patterns = {pattern for pattern in allowed | SOMETIMES if fnmatch.fnmatch(path, pattern)}
+        used |= patterns
         is_private = seen.st_uid == 0 and not seen.st_mode & 0o077
-        if not places or not is_private:
+        if not patterns or not is_private:
             wrong.append((path, stat.filemode(seen.st_mode), sorted(names)))
     assert wrong == []
     assert used - SOMETIMES == allowed, "the search finds what is there"

@@ -23,7 +23,7 @@ PKI = LocalPki()
 
 @pytest.fixture
 def worker(four: list[Machine]) -> Iterator[Machine]:
-    """The worker; its secrets are put back and it is ready again afterwards."""
+    """The worker; its secrets are restored and it is ready again afterwards."""
     machine = four[-1]
     kept = machine.read(SECRETS)
     yield machine
@@ -32,7 +32,7 @@ def worker(four: list[Machine]) -> Iterator[Machine]:
 
 
 def blocked(machine: Machine, words: str) -> str:
-    """The whole sentence of a machine that is blocked with these words in it."""
+    """The whole message of a machine that is blocked with these words in it."""
 
     def seen() -> bool | Waiting:
         said = cluster.status(machine)
@@ -66,22 +66,22 @@ def test_a_node_with_another_clusters_key(lab: Lab, four: list[Machine]) -> None
         stranger.run("rm", "-f", KEYRING)
         stranger.write(SECRETS, worker_secrets(time.time()), 0o600)
         with undisturbed(four):
-            sentence = blocked(stranger, "cannot decrypt this node's gossip: the key")
-        assert f"of {SECRETS}, is not the cluster's" in sentence
-        assert "nodeagent install --secrets FILE" in sentence
+            message = blocked(stranger, "cannot decrypt this node's gossip: the key")
+        assert f"of {SECRETS}, is not the cluster's" in message
+        assert "nodeagent install --secrets FILE" in message
     finally:
         stranger.destroy()
 
 
 def test_a_token_that_was_deleted(four: list[Machine], worker: Machine) -> None:
-    """Named, and asked for anew by the one command that the sentence gives."""
+    """Named, and asked for anew by the one command that the message gives."""
     own = worker.read(NODE_TOKEN)
     assert (
         "delete Consul's token for"
         in four[0].run("nodeagent", "secrets", "forget", worker.name).stdout
     )
-    sentence = blocked(worker, "Consul does not know the token that this node shows")
-    assert f"rm {NODE_TOKEN}" in sentence
+    message = blocked(worker, "Consul does not know the token that this node shows")
+    assert f"rm {NODE_TOKEN}" in message
     assert worker.read(NODE_TOKEN) == own
     worker.sh(f"rm {NODE_TOKEN}; systemctl restart nodeagent")
     cluster.wait_ready(four)

@@ -60,15 +60,15 @@ def test_gossip_key(four: list[Machine]) -> None:
 
 
 def test_tokens(four: list[Machine]) -> None:
-    place = "kv/nodeagent/demo/worker/swarm"
+    kv_path = "kv/nodeagent/demo/worker/swarm"
     old = {machine.name: token(machine) for machine in four}
-    assert {ask(machine, place, old[machine.name])[0] for machine in four} == {200}
+    assert {ask(machine, kv_path, old[machine.name])[0] for machine in four} == {200}
     with undisturbed(four):
         rotate(four[1], "tokens")
     for machine in four:
         assert token(machine) != old[machine.name]
-        assert ask(machine, place, token(machine))[0] == 200
-        status, words = ask(machine, place, old[machine.name])
+        assert ask(machine, kv_path, token(machine))[0] == 200
+        status, words = ask(machine, kv_path, old[machine.name])
         assert status == 403
         assert words.endswith("ACL not found")
         kept = machine.read("/var/lib/nodeagent/consul/config/keys.json")

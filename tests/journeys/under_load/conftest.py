@@ -25,7 +25,7 @@ REPLICAS = {"one": 1, "four": 4}
 @pytest.fixture(scope="package")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("owner")
-    places = {**cluster.SERVERS, **cluster.WORKERS}
+    addresses = {**cluster.SERVERS, **cluster.WORKERS}
     metadata.serve(lab)
     url = repositories.publish(lab, directory, repositories.SECURITY, "1")
     keys: dict[str, Any] = {
@@ -35,8 +35,8 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     }
     with sites.site(lab, directory, **keys) as made:
         made.release = releases.of(releases.THIRD, releases.BEFORE_THIS_TREE)
-        made.user_data(places)
-        for machine in made.make(places):
+        made.user_data(addresses)
+        for machine in made.make(addresses):
             repositories.use(machine, directory, url)
             metadata.give_notice(machine, None)
         made.boot(made.all)

@@ -17,7 +17,7 @@ from tests.lab.elections import undisturbed
 from tests.lab.lab import Lab, Machine
 from tests.lab.looks import looking
 from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.release_updates import LONGEST_S, install_by_the_line, wait_one_build
+from tests.lab.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
 from tests.lab.rolling import TWENTY, assert_one_at_a_time, set_spec, wait_applied
 from tests.lab.sites import Site
 from tests.lab.soak import PORT, PUBLISHED, Client, serve
@@ -36,14 +36,14 @@ def nodes(lab: Lab, site: Site) -> Iterator[list[Machine]]:
 def test_one_server_gets_a_release_by_hand_and_all_others_follow(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
-    """The first server gives the turns, with the old release and then with the new one."""
+    """The first server assigns update slots, with the old release and then with the new one."""
     first, by_hand, *_ = nodes
     assert {releases.version_on(machine) for machine in nodes} == {releases.BEFORE_THIS_TREE}
     listed = passing("edge", *(f"{machine.address}:{PORT}" for machine in nodes))
     wait_listed(first, listed, 90)
     backup = first.sh("nodeagent backup --now", timeout_s=120)
     engines = [engine_pid(machine) for machine in nodes]
-    with Client(lab, nodes, tmp_path / "end", LONGEST_S) as client:
+    with Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
         install_by_the_line(lab, by_hand)
         with looking([by_hand]) as [looks]:
             others = [machine for machine in nodes if machine is not by_hand]
@@ -52,7 +52,7 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
             wait_one_build(nodes)
     assert client.said["failed"] == client.said["turned"] == 0
     assert looks.outcomes["ok"] > 0
-    assert [sentence for sentence in looks.blamed if "BROKEN" in sentence] == []
+    assert [message for message in looks.blamed if "BROKEN" in message] == []
     assert [engine_pid(machine) for machine in nodes] == engines
     assert_one_swarm(nodes)
     wait_listed(first, listed, 90)
@@ -63,7 +63,7 @@ def test_an_option_for_all_restarts_one_engine_at_a_time(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
     since = time.monotonic()
-    with undisturbed(nodes), Client(lab, nodes, tmp_path / "end", LONGEST_S) as client:
+    with undisturbed(nodes), Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
         set_spec(nodes, TWENTY)
         wait_applied(nodes, "20m")
     restarted = [name for _, _, name in assert_one_at_a_time(nodes, since)]

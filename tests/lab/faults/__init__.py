@@ -1,9 +1,9 @@
 """Faults that are put into real machines, to see what `nodeagent diagnose` finds.
 
 Each module of this package has a table `FAULTS` for one group of checks. A test of the journey
-`trouble` or of the campaign `diagnose` injects each fault, looks at the first finding, and mends
+`diagnose` or of the campaign of that name injects each fault, reads the first finding, and repairs
 it. An `Act` is what is done to a machine; most are shell scripts. Where none undoes the
-fault, it is mended by the commands that `diagnose` prints, as they stand.
+fault, it is repaired by the commands that `diagnose` prints, as they stand.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ class Fault:
     #: Which machine gets it: `server`, the only one of its cluster; `worker`, a worker of that one;
     #: `trio`, one of three servers; `classic`, a server with classic Swarm.
     on: str = "server"
-    #: Whether the agent is paused before, so that it does not mend the fault.
+    #: Whether the agent is paused before, so that it does not repair the fault.
     is_paused: bool = True
 
-    def mend(self, machine: Machine, said: Mapping[str, Any] | None = None) -> None:
+    def repair(self, machine: Machine, said: Mapping[str, Any] | None = None) -> None:
         if self.undo is not None:
             self.undo(machine)
         else:

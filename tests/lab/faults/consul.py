@@ -1,6 +1,6 @@
 """Faults of Consul, on one node and in a cluster of three servers.
 
-Before a script changes files, `keep` copies them into a directory, from which `put_back` restores
+Before a script changes files, `keep` copies them into a directory, from which `restore` restores
 them.
 """
 
@@ -16,15 +16,15 @@ from tests.lab.lab import Machine
 
 UNIT = paths.CONSUL_UNIT
 PID = f"$(systemctl show -P MainPID {UNIT})"
-PLACE = "/var/lib/nodeagent/consul"
-CONFIG = f"{PLACE}/config/consul.json"
+CONSUL_DIR = "/var/lib/nodeagent/consul"
+CONFIG = f"{CONSUL_DIR}/config/consul.json"
 KEEP = "/var/lib/nodeagent/fault"  # copies of what a fault changes
 KEY = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="  # for gossip: not the cluster's
 RESTART = f"systemctl restart {UNIT}"
 STOP = f"systemctl stop {UNIT}"
 START = f"systemctl start {UNIT}"
 #: Files come back with their paths, owners and modes.
-PUT_BACK = f"cp -a {KEEP}/. / && rm -rf {KEEP}"
+RESTORE = f"cp -a {KEEP}/. / && rm -rf {KEEP}"
 
 
 def sh(*scripts: str) -> Act:
@@ -38,13 +38,13 @@ def sh(*scripts: str) -> Act:
 
 
 def keep(*files: str) -> str:
-    """A script that copies files, for `put_back`."""
+    """A script that copies files, for `restore`."""
     return f"mkdir -p {KEEP} && cp -a --parents {' '.join(files)} {KEEP}/"
 
 
-def put_back(restart: str = RESTART) -> Act:
+def restore(restart: str = RESTART) -> Act:
     """Restore the files that `keep` has copied, while Consul does not run."""
-    return sh(f"{STOP}; {PUT_BACK}; {restart}")
+    return sh(f"{STOP}; {RESTORE}; {restart}")
 
 
 def edit(expression: str) -> Act:
@@ -62,7 +62,7 @@ def certificate(*, begins_days_ago: float, lifetime_days: float) -> Act:
         names = ("server.lab.consul", f"{machine.name}.server.lab.consul")
         authority = pki.authority(seed, issued_at)
         pem = pki.issue(seed, authority, names, lifetime_days * 86400, issued_at).reveal()
-        machine.write(f"{PLACE}/config/node.pem", pem, 0o600)
+        machine.write(f"{CONSUL_DIR}/config/node.pem", pem, 0o600)
         machine.sh(RESTART)
 
     return act
@@ -104,7 +104,8 @@ def sees_failed(machine: Machine, count: int) -> bool | Waiting:
     """Whether so many members have failed in the eyes of this machine's Consul (status 4)."""
     script = (
         "curl -s -H @- 127.0.0.1:8500/v1/agent/members <<E | grep -o '\"Status\":4' | wc -l\n"
-        f'X-Consul-Token: $(sed -n \'s/.*"recovery": "\\(.*\\)".*/\\1/p\' {PLACE}/tokens.json)\nE'
+        'X-Consul-Token: $(sed -n \'s/.*"recovery": "\\(.*\\)".*/\\1/p\' '
+        f"{CONSUL_DIR}/tokens.json)\nE"
     )
     failed_count = machine.sh(script, check=False).strip()
     return failed_count == str(count) or Waiting(failed_count)
@@ -114,8 +115,8 @@ def begin_alone(machine: Machine) -> None:
     """Take Consul's data from all servers of the cluster, and start Consul on this one alone."""
     for server in (*other_servers(machine), machine):
         server.sh(
-            f"/usr/local/bin/nodeagent pause fault; {STOP}; mv {PLACE}/data {KEEP}; "
-            f"mkdir -p {PLACE}/data",
+            f"/usr/local/bin/nodeagent pause fault; {STOP}; mv {CONSUL_DIR}/data {KEEP}; "
+            f"mkdir -p {CONSUL_DIR}/data",
             timeout_s=60,
         )
     machine.sh(START)
@@ -125,7 +126,7 @@ def end_alone(machine: Machine) -> None:
     """Undo `begin_alone`."""
     machine.sh(STOP)
     for server in (*other_servers(machine), machine):
-        server.sh(f"rm -r {PLACE}/data; mv {KEEP} {PLACE}/data; {START}", timeout_s=60)
+        server.sh(f"rm -r {CONSUL_DIR}/data; mv {KEEP} {CONSUL_DIR}/data; {START}", timeout_s=60)
         server.sh("/usr/local/bin/nodeagent resume")
     wait_until(lambda: sees_failed(machine, 0), 60, "the others to be back")
 
@@ -142,8 +143,8 @@ def heal(machine: Machine) -> None:
 
 #: Begins a script that starts Consul with another gossip key in its keyring.
 NEW_KEY = (
-    f"{keep(f'{PLACE}/data/serf', f'{PLACE}/config/keys.json')}; {STOP}; "
-    f"echo '[\"{KEY}\"]' > {PLACE}/data/serf/local.keyring; "
+    f"{keep(f'{CONSUL_DIR}/data/serf', f'{CONSUL_DIR}/config/keys.json')}; {STOP}; "
+    f"echo '[\"{KEY}\"]' > {CONSUL_DIR}/data/serf/local.keyring; "
 )
 #: A script that has another program take the port of Consul's DNS server.
 TAKE_8600 = (
@@ -201,18 +202,18 @@ FAULTS = (
         sh(f"{NEW_KEY}{START}"),
         "consul.gossip",
         "keeps other gossip keys",
-        put_back(),
+        restore(),
     ),
     Fault(
         "consul-tokens-gone",
-        sh(f"rm {PLACE}/tokens.json"),
+        sh(f"rm {CONSUL_DIR}/tokens.json"),
         "consul.acl",
         "tokens.json",
         naive=("consul.members", "consul.quorum"),
     ),
     Fault(
         "consul-token-wrong",
-        sh(f'sed -i \'s/"token": "......../"token": "00000000/\' {PLACE}/tokens.json'),
+        sh(f'sed -i \'s/"token": "......../"token": "00000000/\' {CONSUL_DIR}/tokens.json'),
         "consul.acl",
         "tokens.json",
     ),
@@ -230,29 +231,29 @@ FAULTS = (
     ),
     Fault(
         "consul-certificate-empty",
-        sh(f": > {PLACE}/config/node.pem; {RESTART}"),
+        sh(f": > {CONSUL_DIR}/config/node.pem; {RESTART}"),
         "consul.tls",
         "there is none",
     ),
     Fault(
         "consul-data-read-only",
         sh(
-            f"{STOP}; mount --bind {PLACE}/data {PLACE}/data; "
-            f"mount -o remount,bind,ro {PLACE}/data; {START}"
+            f"{STOP}; mount --bind {CONSUL_DIR}/data {CONSUL_DIR}/data; "
+            f"mount -o remount,bind,ro {CONSUL_DIR}/data; {START}"
         ),
         "consul.disk",
         "read-only",
-        sh(f"{STOP}; umount {PLACE}/data; {START}"),
+        sh(f"{STOP}; umount {CONSUL_DIR}/data; {START}"),
     ),
     Fault(
         "consul-raft-damaged",
         sh(
-            f"{STOP}; {keep(f'{PLACE}/data/raft/raft.db')}; dd if=/dev/zero bs=4096 count=4 "
-            f"conv=notrunc of={PLACE}/data/raft/raft.db 2>/dev/null; {START}"
+            f"{STOP}; {keep(f'{CONSUL_DIR}/data/raft/raft.db')}; dd if=/dev/zero bs=4096 count=4 "
+            f"conv=notrunc of={CONSUL_DIR}/data/raft/raft.db 2>/dev/null; {START}"
         ),
         "consul.disk",
         "raft database is damaged",
-        put_back(),
+        restore(),
     ),
     Fault(
         "consul-dns-port-taken",
@@ -289,11 +290,11 @@ FAULTS = (
         "consul-other-gossip-key",
         sh(
             f'{NEW_KEY}sed -i \'s|"encrypt": "[^"]*"|"encrypt": "{KEY}"|\' '
-            f"{PLACE}/config/keys.json; {START}"
+            f"{CONSUL_DIR}/config/keys.json; {START}"
         ),
         "consul.gossip",
         "keeps other gossip keys",
-        put_back(),
+        restore(),
         on="trio",
         naive=("consul.quorum", "consul.members"),
     ),

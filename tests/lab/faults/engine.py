@@ -98,7 +98,7 @@ def haunt(machine: Machine) -> None:
     )
 
 
-def cure(machine: Machine) -> None:
+def repair_port(machine: Machine) -> None:
     follow_advice(machine, "eng.ports")
     machine.sh(f"docker run --rm --network haunted -p 8080:80 {images.BOX_IMAGE} true")
     machine.sh(f"docker network rm haunted; docker rmi {images.BOX_IMAGE}")
@@ -335,7 +335,7 @@ RUNNING = (
         naive=DEAD,
     ),
     Fault("container-in-a-loop", loop, "eng.containers", "container looper", unloop),
-    Fault("engine-killed-over-a-port", haunt, "eng.ports", "keeps port 8080/tcp", cure),
+    Fault("engine-killed-over-a-port", haunt, "eng.ports", "keeps port 8080/tcp", repair_port),
 )
 CLASSIC = (
     Fault(

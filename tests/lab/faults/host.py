@@ -35,7 +35,7 @@ def take_port(port: int, address: str) -> Act:
 
 
 FILL = "mount -o remount,size=16m /run && head -c 64m /dev/zero > /run/ballast || :"
-#: Puts a CA's certificate that begins in 2040 into the place of Consul's.
+#: Puts a CA's certificate that begins in 2040 in place of Consul's.
 NOT_YET = f"""
 cp -p {CERTIFICATE} /root/ca.pem
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=later \

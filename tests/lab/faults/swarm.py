@@ -18,7 +18,7 @@ def sh(script: str) -> Act:
     return lambda machine: machine.sh(script, check=False, timeout_s=120)
 
 
-#: The kernel remembers for ten minutes where an earlier fault had a smaller MTU, and sends pieces.
+#: The kernel caches for ten minutes where an earlier fault had a smaller MTU, and sends pieces.
 FORGET_NARROW_WAYS = """
 ip route flush cache
 for space in /run/docker/netns/*; do nsenter --net=$space ip route flush cache || :; done
@@ -56,17 +56,19 @@ def restore_disk(machine: Machine) -> None:
     """Give the Engine the Swarm's data that it had some changes ago, as from a disk's backup."""
     stop = "systemctl stop docker.socket docker"
     start = "systemctl reset-failed docker docker.socket; systemctl start docker"
-    place = "/var/lib/docker/swarm"
+    swarm_dir = "/var/lib/docker/swarm"
     # The leader must have seen it again, or it takes the old data for the present ones.
     meet = "until docker node ls >/dev/null 2>&1; do sleep 0.2; done"
-    copy = f"rm -rf /root/swarm; cp -a {place} /root/swarm"
+    copy = f"rm -rf /root/swarm; cp -a {swarm_dir} /root/swarm"
     machine.sh(f"{stop}; {copy}; {start}; {meet}", timeout_s=120)
     manager = machine.lab.machines()["server-t2"]
     for number in range(9):
         manager.sh(
             f"docker node update --label-add n={number} $(docker info -f {{{{.Swarm.NodeID}}}})"
         )
-    machine.sh(f"{stop}; rm -rf {place}; cp -a /root/swarm {place}; {start} || :", timeout_s=60)
+    machine.sh(
+        f"{stop}; rm -rf {swarm_dir}; cp -a /root/swarm {swarm_dir}; {start} || :", timeout_s=60
+    )
 
 
 #: Packets, as iptables(8) describes them.
@@ -100,7 +102,7 @@ FAULTS = (
         sh("docker swarm leave --force"),
         "swarm.state",
         "in no Swarm any more",
-        sh(":"),  # its agent takes it back
+        sh(":"),  # its agent reverts it
         on="worker",
     ),
     Fault(

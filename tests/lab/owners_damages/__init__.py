@@ -32,12 +32,12 @@ def every(node: Node) -> list[OwnersDamage]:
 
 
 def shuffled(damages: Iterable[OwnersDamage], seed: int) -> list[OwnersDamage]:
-    """Return all of them in this seed's order, in which the kinds take turns."""
+    """Return all of them in this seed's order, in which the kinds alternate."""
     dice = random.Random(seed)
     by_kind: dict[str, list[OwnersDamage]] = {}
     for damage in damages:
         by_kind.setdefault(damage.kind, []).append(damage)
     piles = [dice.sample(pile, len(pile)) for pile in by_kind.values()]
     dice.shuffle(piles)
-    turns = itertools.chain.from_iterable(itertools.zip_longest(*piles))
-    return [damage for damage in turns if damage]
+    interleaved = itertools.chain.from_iterable(itertools.zip_longest(*piles))
+    return [damage for damage in interleaved if damage]

@@ -1,4 +1,4 @@
-"""Containers and tasks, the Engine, the logs' receivers, ports, and what is set aside by hand."""
+"""Containers and tasks, the Engine, the logs' receivers, ports, and manual stops and drains."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def every(node: Node) -> Iterator[OwnersDamage]:
     yield from _engine()
     yield from _log_drivers(node)
     yield from _ports()
-    yield from _set_aside()
+    yield from _out_of_service()
 
 
 def _anew(container: str, more_options: str = "") -> str:
@@ -236,7 +236,7 @@ def _listener(name: str, address: str) -> str:
     )
 
 
-def _set_aside() -> Iterator[OwnersDamage]:
+def _out_of_service() -> Iterator[OwnersDamage]:
     kind = "set aside"
     for container, proof in (*((name, proof) for name, _, proof in SERVING), *QUIET):
         for verb in ("stop", "pause", "kill"):

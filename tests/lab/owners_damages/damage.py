@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.lab.damages import KEPT
-from tests.lab.owners_pair import Place, Proof
+from tests.lab.owners_pair import Proof, RunsOn
 
 #: `docker.socket` too: its unit is not started again by the Engine's.
 RESTART_ENGINE = (
@@ -24,13 +24,13 @@ class OwnersDamage:
     kind: str
     subject: str
     inject: str
-    #: It is run after the advice, too, and so may find the damage taken back in any way.
+    #: It is run after the advice, too, and so may find the damage reverted in any way.
     restore: str
     #: What a finding may call the thing that was touched. What only suffers from it is not here.
     names: tuple[str, ...]
     #: Passes before, and fails while the damage is there.
     proof: Proof
-    place: Place = "node"
+    runs_on: RunsOn = "node"
 
     def __str__(self) -> str:
         return f"{self.kind}: {self.subject}"

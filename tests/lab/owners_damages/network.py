@@ -23,7 +23,7 @@ from tests.lab.owners_pair import (
     Proof,
 )
 
-#: systemd-resolved remembers that a server did not answer.
+#: systemd-resolved caches that a server did not answer.
 FORGET = "resolvectl reset-server-features; resolvectl flush-caches"
 ARRIVING = ("raw PREROUTING", "mangle PREROUTING")
 LEAVING = ("filter OUTPUT", "mangle POSTROUTING")
@@ -85,9 +85,9 @@ def _nft(table: str, hook: str, rules: str, names: tuple[str, ...], proof: Proof
 def _closed_ports() -> Iterator[OwnersDamage]:
     for traffic in TRAFFIC:
         names = (f"dport {traffic.port}", f"dpt:{traffic.port}")
-        for place in traffic.chains:
-            table, chain = place.split()
-            direction = "o" if place in LEAVING else "i"
+        for table_and_chain in traffic.chains:
+            table, chain = table_and_chain.split()
+            direction = "o" if table_and_chain in LEAVING else "i"
             for target in ("DROP", "REJECT") if table == "filter" else ("DROP",):
                 rules = [
                     f"{chain} -{direction} {traffic.interface} -p {protocol} "

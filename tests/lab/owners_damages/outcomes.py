@@ -11,14 +11,14 @@ from typing import Any
 
 from tests.lab import damage_table
 
-HEAD = "| kind | how often | named | mended | neither |\n| --- | ---: | ---: | ---: | ---: |\n"
+HEAD = "| kind | how often | named | self-healed | neither |\n| --- | ---: | ---: | ---: | ---: |\n"
 
 
 @dataclass(frozen=True, kw_only=True)
 class OwnersOutcome(damage_table.Outcome):
     #: Whether its proof has failed. If not, `diagnose` was not asked, and it does not count.
     has_harmed: bool = True
-    #: Whether `changes --remember` had succeeded before it.
+    #: Whether `changes --record-baseline` had succeeded before it. The name is a key in logs.
     is_remembered: bool = False
     #: The first finding, whole.
     finding: dict[str, Any] = field(default_factory=dict)
@@ -48,7 +48,7 @@ def summary(outcomes: Sequence[OwnersOutcome]) -> str:
         "wrong": results["wrong"],
         "working again after the advice": sum(outcome.is_repaired for outcome in counted),
         "something lost": sum(not outcome.is_whole for outcome in outcomes),
-        "not remembered before": sum(not outcome.is_remembered for outcome in counted),
+        "no baseline before": sum(not outcome.is_remembered for outcome in counted),
         "new machines after": sum(bool(outcome.renewed_for) for outcome in outcomes),
         "no harm, and not counted": len(outcomes) - len(counted),
         "seconds": round(sum(outcome.seconds for outcome in outcomes)),

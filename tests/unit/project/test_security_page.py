@@ -13,7 +13,7 @@ from nodeagent.machine.model import OWN_SERVICES
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records import kv_keys, swarm_record
 from nodeagent.steps.swarm import mode, saved_labels
-from tests.lab.listeners import EVERYWHERE, LISTENERS
+from tests.lab.listeners import LISTENERS, ON_ALL_NODES
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
 
@@ -94,7 +94,7 @@ def test_the_ports_are_those_that_listen() -> None:
     for role, listeners in LISTENERS.items():
         for kind, address, port, program in listeners:
             if address != "-" and program != "systemd-resolve":
-                where = "all nodes" if (kind, address, port, program) in EVERYWHERE else "servers"
+                where = "all nodes" if (kind, address, port, program) in ON_ALL_NODES else "servers"
                 assert where == "all nodes" or role == "server"
                 listening.add((kind, port, where))
     assert stated == listening

@@ -10,7 +10,7 @@ from typing import Any
 from nodeagent import paths
 from tests.contract.test_apt import sign
 from tests.lab import cluster, repositories
-from tests.lab.diagnosis import be_well, finding_with, remember
+from tests.lab.diagnosis import finding_with, record_baseline, wait_healthy
 from tests.lab.faults.engine import load
 from tests.lab.images import BOX_IMAGE
 from tests.lab.lab import GATEWAY, Machine
@@ -37,18 +37,18 @@ def follow(machine: Machine, finding: dict[str, Any]) -> None:
     for _ in range(2):
         for command in finding["fix"]:
             machine.sh(command, check=False, timeout_s=120)
-    be_well(machine, 120)
+    wait_healthy(machine, 120)
     assert machine.sh("curl -sf localhost:8080") == "mine"
 
 
 @dataclass(frozen=True)
-class Trouble:
+class BreakingChange:
     name: str
     make: str
     check: str
     words: tuple[str, ...]
-    before_picture: str = "true"  # what does no harm until `make`
-    while_well: str = "true"  # what the node has had before, and was well with
+    before_snapshot: str = "true"  # what does no harm until `make`
+    while_healthy: str = "true"  # what the node has had before, and was healthy with
 
 
 def resolved_with(setting: str) -> str:
@@ -62,73 +62,81 @@ version = 2
 disabled_plugins = ["cri"]
 END
 """
-TROUBLES = (
-    Trouble("systemd-20211", resolved_with("DNSOverTLS=yes"), "use.names", ("DNSOverTLS=yes",)),
-    Trouble("dnssec-alike", resolved_with("DNSSEC=yes"), "use.names", ("mine.conf", "DNSSEC=yes")),
-    Trouble("consul-345", "nodeagent consul maint -enable", "use.aside", ("maintenance since 20",)),
-    Trouble(
+BREAKING_CHANGES = (
+    BreakingChange(
+        "systemd-20211", resolved_with("DNSOverTLS=yes"), "use.names", ("DNSOverTLS=yes",)
+    ),
+    BreakingChange(
+        "dnssec-alike", resolved_with("DNSSEC=yes"), "use.names", ("mine.conf", "DNSSEC=yes")
+    ),
+    BreakingChange(
+        "consul-345", "nodeagent consul maint -enable", "use.aside", ("maintenance since 20",)
+    ),
+    BreakingChange(
         "nri-elasticsearch-72",
         f"mount -o remount,bind,noexec {paths.STATE}; systemctl restart {paths.CONSUL_UNIT} || :",
         "unit.consul",
         (f"mount {paths.STATE}", "noexec"),
-        while_well=f"mount --rbind {paths.STATE} {paths.STATE}",
+        while_healthy=f"mount --rbind {paths.STATE} {paths.STATE}",
     ),
-    Trouble(
+    BreakingChange(
         "containerd-10905",
         "systemctl restart containerd || :",
         "unit.containerd",
         ("/etc/containerd/config.toml", "disabled_plugins"),
-        before_picture=OLD_CONTAINERD,
+        before_snapshot=OLD_CONTAINERD,
     ),
-    Trouble(
+    BreakingChange(
         "a-rule-that-only-others-meet",
         "iptables -I DOCKER-USER -i host0 -p tcp --dport 80 -j DROP",
         "use.ports",
         ("port 8080 of container web", "DOCKER-USER -i host0"),
     ),
-    Trouble(
+    BreakingChange(
         "a-routing-rule-that-only-others-meet",
         "ip rule add iif host0 to 172.17.0.0/16 prohibit",
         "use.ports",
         ("port 8080 of container web", "iif host0", "prohibit"),
     ),
-    Trouble(
+    BreakingChange(
         "a-disk-that-is-read-only",
         "mount -o remount,ro /srv/data",
         "use.disks",
         ("Read-only file system", "mount /srv/data"),
     ),
-    Trouble(
+    BreakingChange(
         "a-part-of-the-engines-data-that-is-read-only",
         "mount -o bind,ro /var/lib/docker/image /var/lib/docker/image",
         "use.disks",
         ("Read-only file system", "mount /var/lib/docker/image"),
     ),
-    Trouble(
+    BreakingChange(
         "no-port-to-connect-from",
         "sysctl -qw 'net.ipv4.ip_local_port_range=8301 8301'",
         "host.net.peers",
         ("ip_local_port_range",),
     ),
-    Trouble(
+    BreakingChange(
         "a-source-that-is-not-there",
         "sed -i s/:8000/:9/ /etc/apt/sources.list",
         "use.packages",
         ("Failed to fetch", "/etc/apt/sources.list was edited"),
     ),
-    Trouble(
+    BreakingChange(
         "a-hook-that-fails",
         f"""echo 'APT::Update::Pre-Invoke {{"/usr/local/bin/gone";}};' >{HOOK}""",
         "use.packages",
         (f"a hook in {HOOK} fails", "/usr/local/bin/gone: not found"),
     ),
-    Trouble(
+    BreakingChange(
         "names-that-only-containers-miss",
         "iptables -t raw -I PREROUTING -i docker0 -p udp --dport 53 -j DROP",
         "use.names",
         (f"in container web, {NAME}", "PREROUTING -i docker0"),
     ),
-    Trouble("stopped-by-hand", "docker stop -t 0 web", "use.aside", ("web was stopped by hand",)),
+    BreakingChange(
+        "stopped-by-hand", "docker stop -t 0 web", "use.aside", ("web was stopped by hand",)
+    ),
 )
 
 
@@ -159,12 +167,12 @@ def furnish(pair: list[Machine], source: Path) -> None:
     pair[0].sh(PINNED, timeout_s=120)
 
 
-def assert_named_and_taken_back(worker: Machine, trouble: Trouble) -> None:
-    worker.sh(trouble.while_well)
-    remember(worker)
-    worker.sh(trouble.before_picture)
+def assert_named_and_reverted(worker: Machine, change: BreakingChange) -> None:
+    worker.sh(change.while_healthy)
+    record_baseline(worker)
+    worker.sh(change.before_snapshot)
     worker.sh(
         "nodeagent record-baseline; sysctl -qw net.core.somaxconn=$(($(date +%s) % 999 + 4097))"
     )
-    worker.sh(trouble.make, timeout_s=120)
-    follow(worker, finding_with(worker, trouble.check, *trouble.words))
+    worker.sh(change.make, timeout_s=120)
+    follow(worker, finding_with(worker, change.check, *change.words))

@@ -1,4 +1,4 @@
-"""Damages the Engine's store of networks in the way that keeps Engine 26 from starting."""
+"""Damages the Engine's network database in the way that keeps Engine 26 from starting."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ case "$*" in *"-I POSTROUTING"*docker0*MASQUERADE* | *"-A POSTROUTING"*docker0*M
 esac
 exec /usr/sbin/iptables "$@"
 """
-STORE = "/var/lib/docker/network/files/local-kv.db"
+NETWORK_DB = "/var/lib/docker/network/files/local-kv.db"
 
 
-def break_store(machine: Machine) -> str:
+def break_network_db(machine: Machine) -> str:
     """Let iptables fail once while the Engine sets up its bridge; the Engine's state after it.
 
-    Which of its two bridges the Engine finds first in its store is chance: with one of the two
+    Which of its two bridges the Engine finds first in it is chance: with one of the two
     orders it gets over it.
     """
     for _ in range(10):

@@ -15,7 +15,7 @@ from tests.lab import (
     cluster,
     host,
 )
-from tests.lab.diagnosis import paused, remember
+from tests.lab.diagnosis import paused, record_baseline
 from tests.lab.lab import Machine
 from tests.lab.units import engine_pid
 
@@ -24,8 +24,8 @@ UNITS = f"{paths.AGENT_UNIT} docker.socket {paths.ENGINE_UNIT} {paths.CONSUL_UNI
 
 @pytest.fixture
 def node(server: Machine) -> Iterator[Machine]:
-    """The server, paused, so that its agent does not mend what is done to it."""
-    remember(server)  # without a picture of the node while it is well, nothing is tried
+    """The server, paused, so that its agent does not repair what is done to it."""
+    record_baseline(server)  # without a baseline, no active probe runs
     with paused(server):
         yield server
 
@@ -130,7 +130,7 @@ def test_its_system_calls_change_nothing(node: Machine) -> None:
             line,
         )
         and "/dev/null" not in line
-        and "O_TMPFILE" not in line  # the trial of a disk: a file that never has a name
+        and "O_TMPFILE" not in line  # the probe of a disk: a file that never has a name
         and "NETLINK" not in line
         and "sun_path=@" not in line  # systemctl names its end of the call
         # urllib3 sees by a socket that it closes at once whether this machine has IPv6.

@@ -1,4 +1,4 @@
-"""Rows of overlay networks that are lost come back, under a connection that lasts."""
+"""Lost FDB entries of overlay networks come back, under a connection that lasts."""
 
 from __future__ import annotations
 
@@ -15,109 +15,102 @@ from nodeagent.machine.versions import numbers
 from tests.lab import backups, cluster, sites
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab
-from tests.lab.overlay_rows import (
-    LONGEST_WAIT_S,
-    Pair,
-    connect,
-    endpoint,
-    inspect,
-    start_in,
-)
+from tests.lab.overlay_fdb import MAX_WAIT_S, Pair, connect, endpoint, inspect, start_in
 
-PLACES = {"server1": "10.10.7.11", "worker1": "10.10.7.21"}
+ADDRESSES = {"server1": "10.10.7.11", "worker1": "10.10.7.21"}
 
 
 @pytest.fixture(scope="module")
 def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     with sites.site(lab, tmp_path_factory.mktemp("owner")) as site:
-        site.begin(PLACES)
+        site.begin(ADDRESSES)
         server, worker = site["server1"], site["worker1"]
         server.sh("docker swarm update --dispatcher-heartbeat 2m")  # tasks outlive a short failure
         yield connect(server, worker)
 
 
-def test_a_process_runs_only_beside_an_engine_that_loses_rows(pair: Pair) -> None:
-    assert pair.is_mending() == pair.is_needed
+def test_a_process_runs_only_with_an_engine_that_loses_entries(pair: Pair) -> None:
+    assert pair.is_repair_running() == pair.is_needed
     assert (REPAIR_FDB.purpose in pair.server.journal(paths.AGENT_UNIT)) == pair.is_needed
-    pair.have_mended()
+    pair.ensure_repair_runs()
     pid = pair.server.sh(f"systemctl show -P MainPID {REPAIR_FDB.unit}")
     assert f"pid={pid}," not in pair.server.sh("ss --listening --tcp --udp --unix --processes")
     assert "the FDB entry" not in pair.server.journal(REPAIR_FDB.unit), "nothing was lost"
 
 
-def test_rows_that_were_deleted_are_back_within_seconds(pair: Pair) -> None:
-    pair.have_mended()
-    rows, neighbours = pair.rows(), pair.inside("ip neighbour show nud permanent")
-    assert len(rows) == 3, "the worker's db, web and load balancer"
+def test_entries_that_were_deleted_are_back_within_seconds(pair: Pair) -> None:
+    pair.ensure_repair_runs()
+    entries, neighbours = pair.entries(), pair.inside("ip neighbour show nud permanent")
+    assert len(entries) == 3, "the worker's db, web and load balancer"
     began = time.time()
-    for mac in rows:
+    for mac in entries:
         pair.delete(mac)
-    assert pair.longest_wait_s(began) < LONGEST_WAIT_S
-    assert pair.rows() == rows
+    assert pair.longest_wait_s(began) < MAX_WAIT_S
+    assert pair.entries() == entries
     assert pair.inside("ip neighbour show nud permanent") == neighbours
 
 
-def test_a_row_that_names_the_wrong_node_is_replaced(pair: Pair) -> None:
-    """That is what a row of ours is, once its address has moved and the Engine has found it."""
-    pair.have_mended()
-    rows = pair.rows()
+def test_an_entry_that_names_the_wrong_node_is_replaced(pair: Pair) -> None:
+    """That is what an entry of ours is, once its address has moved and the Engine has found it."""
+    pair.ensure_repair_runs()
+    entries = pair.entries()
     pair.delete(pair.db_mac)
-    pair.wait_rows(rows)
+    pair.wait_entries(entries)
     pair.inside(f"bridge fdb replace {pair.db_mac} dev vxlan0 dst 10.10.7.99 self permanent")
-    pair.wait_rows(rows)
+    pair.wait_entries(entries)
 
 
-def test_a_row_that_was_put_back_goes_with_its_task(pair: Pair) -> None:
-    pair.have_mended()
-    rows = pair.rows()
+def test_a_restored_entry_goes_with_its_task(pair: Pair) -> None:
+    pair.ensure_repair_runs()
+    entries = pair.entries()
     where = "--constraint node.hostname==worker1 --network shop_inner --endpoint-mode dnsrr"
     how = "--no-resolve-image --stop-signal SIGKILL"
     service = f"docker service create --name shop_more {where} {how} {cluster.BOX_IMAGE} sleep 999"
     pair.server.sh(service, timeout_s=60)
     mac = endpoint(pair.worker, "more")["MacAddress"]
-    with_more = {**rows, mac: pair.worker.address}
-    pair.wait_rows(with_more)
+    with_more = {**entries, mac: pair.worker.address}
+    pair.wait_entries(with_more)
     pair.delete(mac)
-    pair.wait_rows(with_more)
+    pair.wait_entries(with_more)
     pair.server.sh("docker service rm shop_more")
-    pair.wait_rows(rows, 30)
+    pair.wait_entries(entries, 30)
     assert mac not in pair.inside("ip neighbour show nud permanent")
 
 
-def test_a_row_that_was_put_back_and_that_the_engine_leaves_is_removed(pair: Pair) -> None:
-    pair.have_mended()
-    rows = pair.rows()
+def test_a_restored_entry_that_the_engine_leaves_is_removed(pair: Pair) -> None:
+    pair.ensure_repair_runs()
+    entries = pair.entries()
     web = endpoint(pair.worker, "web")
     mac, neighbour = web["MacAddress"], f"{web['IPAddress']} dev vxlan0"
     pair.delete(mac)
-    pair.wait_rows(rows)
+    pair.wait_entries(entries)
     pair.inside(f"ip neighbour del {neighbour}")
     try:
-        pair.wait_rows({other: node for other, node in rows.items() if other != mac})
+        pair.wait_entries({other: node for other, node in entries.items() if other != mac})
     finally:
         pair.inside(f"ip neighbour add {neighbour} lladdr {mac} nud permanent")
-    pair.wait_rows(rows)
+    pair.wait_entries(entries)
 
 
 def test_a_node_fails_and_returns(pair: Pair) -> None:
-    """Its packets are here before the Engine hears of it, so the kernel learns the row first."""
-    pair.have_mended()
-    rows = pair.rows()
+    """Its packets are here before the Engine hears of it, so the kernel learns the entry first."""
+    pair.ensure_repair_runs()
+    entries = pair.entries()
     web = endpoint(pair.server, "web")["IPAddress"]
     start_in(pair.worker, "db", "talk", "ping", "-q", "-i", "0.02", web)
     pair.server.sh("touch /run/rest; sleep 1")  # or TCP's own pauses would be measured
-    # Its Engine stands still. One that gives the server up, too, leaves its containers no rows.
+    # Its Engine stands still. One that gives the server up, too, leaves no FDB entries.
     pair.worker.sh("systemctl kill --kill-whom=main -s STOP docker")
     pair.worker.cut()
     try:
-        pair.wait_rows({}, 60)
+        pair.wait_entries({}, 60)
     finally:
         pair.worker.heal()
         pair.worker.sh("sleep 1; systemctl kill --kill-whom=main -s CONT docker")
 
     def is_back() -> bool | Waiting:
         neighbours = pair.inside("ip neighbour show nud permanent")
-        return len(neighbours.splitlines()) == len(rows) or Waiting(neighbours)
+        return len(neighbours.splitlines()) == len(entries) or Waiting(neighbours)
 
     returned = time.monotonic()
     wait_until(is_back, 120, "the Engine to hear of the worker")
@@ -125,17 +118,17 @@ def test_a_node_fails_and_returns(pair: Pair) -> None:
     pair.worker.sh("sleep 1; systemctl stop talk")
     if pair.is_needed:
         assert "could not add fdb entry" in pair.server.journal(paths.ENGINE_UNIT)
-    for mac in pair.rows(is_permanent=False):  # as the kernel does after 5 quiet minutes
+    for mac in pair.entries(is_permanent=False):  # as the kernel does after 5 quiet minutes
         pair.delete(mac)
     began = time.time()
     pair.server.sh("rm /run/rest")
-    assert pair.longest_wait_s(began) < LONGEST_WAIT_S
-    assert pair.rows() == rows
+    assert pair.longest_wait_s(began) < MAX_WAIT_S
+    assert pair.entries() == entries
 
 
-def test_on_a_paused_node_a_row_stays_lost_and_the_client_waits(pair: Pair) -> None:
-    pair.have_mended()
-    rows = pair.rows()
+def test_on_a_paused_node_an_entry_stays_lost_and_the_client_waits(pair: Pair) -> None:
+    pair.ensure_repair_runs()
+    entries = pair.entries()
     pair.server.sh("nodeagent pause", timeout_s=130)
     try:
         began = time.time()
@@ -143,14 +136,14 @@ def test_on_a_paused_node_a_row_stays_lost_and_the_client_waits(pair: Pair) -> N
         pair.delete(pair.db_mac)
         pair.server.sh("rm /run/rest")
         assert pair.longest_wait_s(began) > 8
-        assert not pair.is_mending()
+        assert not pair.is_repair_running()
     finally:
         pair.server.sh("nodeagent resume")
-    pair.have_mended()
-    pair.wait_rows(rows)
+    pair.ensure_repair_runs()
+    pair.wait_entries(entries)
 
 
-def test_diagnose_names_the_command_that_brings_forgotten_names_back(pair: Pair) -> None:
+def test_diagnose_names_the_command_that_restores_forgotten_names(pair: Pair) -> None:
     """The Engine forgets them too seldom for a test: its debugging port takes the entry away.
 
     This is the last test, for it replaces `db`.

@@ -10,8 +10,8 @@ from tests.lab import (
     cluster,
     sites,
 )
-from tests.lab.diagnosis import be_well
-from tests.lab.fault_table import PLACES
+from tests.lab.diagnosis import wait_healthy
+from tests.lab.fault_table import ADDRESSES
 from tests.lab.lab import Lab
 from tests.lab.looks import Looks, looking
 from tests.lab.sites import Site
@@ -28,11 +28,11 @@ def site(
     lab: Lab, first_looks: list[Looks], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
     with sites.site(lab, tmp_path_factory.mktemp("owner")) as made:
-        made.user_data(PLACES)
-        with looking(made.make(PLACES)) as looks:
+        made.user_data(ADDRESSES)
+        with looking(made.make(ADDRESSES)) as looks:
             made.boot(made.all)
             cluster.wait_ready(made.all)
             for machine in made.all:
-                be_well(machine, 180)
+                wait_healthy(machine, 180)
         first_looks[:] = looks
         yield made

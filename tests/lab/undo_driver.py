@@ -1,7 +1,7 @@
 """Restores a machine's own files as they were before nodeagent came. Not part of the program.
 
-That is a part of what `nodeagent reset` does. The program, Consul and the node's place in its
-cluster stay, so that the agent can make its changes again.
+That is a part of what `nodeagent reset` does. The program, Consul and the node's membership in
+its cluster stay, so that the agent can make its changes again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from nodeagent.spec import spec
 
 
 def main() -> int:
-    """Print what each step has taken back; return 1 if one of them could not."""
+    """Print what each step has undone; return 1 if one of them could not."""
     node = spec.NodeSpec(spec.load(paths.SPEC, spec.Spec))
     result = cycle.undo_steps(node, local_host(), STEPS, lambda _: None, cycle.apply_change)
     for step in result.results:

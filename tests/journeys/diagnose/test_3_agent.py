@@ -1,4 +1,4 @@
-"""What the agent does by itself, once a trouble has lasted; its waits are shortened for that."""
+"""What the agent does by itself, once a fault has lasted; its waits are shortened for that."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.lab import (
     backups,
     cluster,
 )
-from tests.lab.diagnosis import be_well
+from tests.lab.diagnosis import wait_healthy
 from tests.lab.fault_table import BY_NAME
 from tests.lab.hangs import wait_says
 from tests.lab.host import Waiting, wait_until
@@ -34,12 +34,12 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
         try:
             wait_until(is_named, 180, "the cause to be named")
         finally:
-            fault.mend(worker)
+            fault.repair(worker)
 
 
-def test_it_has_a_picture_taken_of_a_node_that_is_well(server: Machine) -> None:
-    be_well(server, 150)
+def test_it_has_a_snapshot_taken_of_a_healthy_node(server: Machine) -> None:
+    wait_healthy(server, 150)
     server.sh(f"rm -f {paths.SNAPSHOTS}")
     with cluster.shorter_waits([server], {"agent.baseline_timer.READY_S": 1}):
-        wait_until(cluster.inside(server, str(paths.SNAPSHOTS)).exists, 120, "a picture")
+        wait_until(cluster.inside(server, str(paths.SNAPSHOTS)).exists, 120, "a snapshot")
         backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen healthy")

@@ -24,7 +24,7 @@ from tests.lab.image_disk import (
     DISK_BYTES,
     IMAGE_BYTES,
     MB,
-    PLACE,
+    MOUNT_POINT,
     ROUND_S,
     Pair,
     attach_disk,
@@ -62,7 +62,7 @@ class SmallImages:
 @pytest.fixture(scope="module")
 def small(lab: Lab, pair: Pair) -> SmallImages:
     """Images that came in all other ways, before the large ones."""
-    there = registry.PLACE
+    there = registry.ENDPOINT
     for name in ("pulled:1", "pulled:2", "tagged:1", "base:1", "bare:1", "moving:latest"):
         pair.publish(name)
     by_digest = f"{there}/pulled@{pair.publish('pulled:3')}"
@@ -143,12 +143,12 @@ def free_space_watched(pair: Pair) -> Iterator[list[int]]:
 
 
 @pytest.mark.usefixtures("small")
-def test_plan_names_an_image_while_there_is_room(pair: Pair) -> None:
-    pair.wait_sentence("next to go")
+def test_plan_names_an_image_while_there_is_free_space(pair: Pair) -> None:
+    pair.wait_message("next to go")
     plan = " ".join(pair.worker.sh("nodeagent plan").split())
     summary = plan.partition(" room ")[2]
     print(summary)
-    assert f"{registry.PLACE}/rejected@sha256:" in summary
+    assert f"{registry.ENDPOINT}/rejected@sha256:" in summary
     assert pair.removals() == []
 
 
@@ -160,10 +160,10 @@ def test_the_disk_is_never_full(pair: Pair) -> None:
             time_limits.begin_anew()
             pair.deploy("app", pair.publish_version())
             if MINUTES:
-                # The pace is what is tested: the next image comes, whether or not there is room.
+                # The pace is what is tested: the next image comes, however full the disk is.
                 time.sleep(max(0.0, began + 60 * (number + 1) - time.monotonic()))
             else:
-                pair.wait_room()
+                pair.wait_free_space()
                 if len(pair.versions) - len(pair.versions_left()) >= 2:
                     break
     left = pair.versions_left()
@@ -180,7 +180,7 @@ def test_the_disk_is_never_full(pair: Pair) -> None:
 def test_with_never_it_fills_and_the_agent_gets_it_free_again(pair: Pair) -> None:
     spec = pair.worker.read(str(paths.SPEC))
     pair.worker.write(str(paths.SPEC), f"{spec}disk:\n  keep_free: never\n")
-    pair.wait_sentence("never")
+    pair.wait_message("never")
     left = pair.versions_left()
 
     def is_full_after_one_more() -> bool:
@@ -198,27 +198,27 @@ def test_with_never_it_fills_and_the_agent_gets_it_free_again(pair: Pair) -> Non
     assert set(left) <= set(pair.versions_left())
     # The pull would be tried for ever. What takes the last byte here is like a log that grows.
     pair.server.sh("docker service scale --detach app=0")
-    pair.worker.sh(f"cat /dev/zero > {PLACE}/log", check=False)
+    pair.worker.sh(f"cat /dev/zero > {MOUNT_POINT}/log", check=False)
     pair.worker.write(str(paths.SPEC), spec)
     pair.wake_agent()
     wait_until(lambda: left[0] not in pair.versions_left(), ROUND_S, "the oldest image to go")
-    pair.wait_room()
-    pair.worker.sh(f"rm {PLACE}/log")
+    pair.wait_free_space()
+    pair.worker.sh(f"rm {MOUNT_POINT}/log")
 
 
-def test_what_is_needed_or_came_by_hand_outlasts_all_else(
+def test_what_is_needed_or_came_by_hand_survives_all_else(
     lab: Lab, pair: Pair, small: SmallImages
 ) -> None:
     """No container holds the image of the rollback here, and no registry has it."""
     for _ in range(2):
         pair.deploy("app", pair.publish_version(), "--replicas 1")
-        pair.wait_room()
+        pair.wait_free_space()
     pair.wait_newest_judged()
     lab.stop("registry")
     pair.worker.sh("docker container prune --force")
     spec = pair.worker.read(str(paths.SPEC))
     pair.worker.write(str(paths.SPEC), f"{spec}disk:\n  keep_free: 90%\n")
-    print(pair.wait_sentence("no image can go"))
+    print(pair.wait_message("no image can go"))
     assert pair.versions_left() == pair.versions[-2:]
     assert [label for label, id_ in small.going.items() if pair.id_of(id_)] == []
     assert [label for label, id_ in small.staying.items() if not pair.id_of(id_)] == []

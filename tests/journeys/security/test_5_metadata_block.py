@@ -13,7 +13,7 @@ from nodeagent.paths import METADATA_BLOCK_UNIT
 from tests.lab import cluster, metadata
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import BRIDGE, METADATA_ADDRESS, Lab, Machine
-from tests.lab.metadata_guard import ANSWER, ASK
+from tests.lab.metadata_block import ANSWER, ASK
 
 URL = f"http://{METADATA_ADDRESS}/"
 # At once, by the kernel's word to the sender (EHOSTUNREACH); after a drop it would be a time-out.
@@ -48,7 +48,7 @@ def host_hears(machine: Machine) -> str:
     return machine.run("curl", "-s", "-m", "10", URL, check=False).stdout.strip()
 
 
-def assert_guarded(machine: Machine) -> None:
+def assert_blocked(machine: Machine) -> None:
     assert host_hears(machine) == ANSWER
     heard = {network: container_hears(machine, network) for network in NETWORKS}
     assert heard == dict.fromkeys(NETWORKS, REFUSED)
@@ -74,7 +74,7 @@ def repairs(machine: Machine) -> int:
 
 
 def test_the_machine_reaches_it_and_no_container_does(machine: Machine) -> None:
-    assert_guarded(machine)
+    assert_blocked(machine)
 
 
 def test_nor_that_of_another_provider(lab: Lab, machine: Machine) -> None:
@@ -100,28 +100,28 @@ def test_it_is_the_rules_that_keep_containers_away(machine: Machine) -> None:
     finally:
         machine.run("systemctl", "start", "nodeagent")
     wait_rules(machine)
-    assert_guarded(machine)
+    assert_blocked(machine)
 
 
-def test_an_engine_restart_leaves_the_guard_up(machine: Machine) -> None:
+def test_an_engine_restart_leaves_the_block_in_place(machine: Machine) -> None:
     machine.run("systemctl", "restart", "docker", timeout_s=90)
-    assert_guarded(machine)
+    assert_blocked(machine)
     cluster.wait_ready([machine])
 
 
-def test_a_firewall_flushed_empty_leaves_the_guard_up(machine: Machine) -> None:
+def test_a_firewall_flushed_empty_leaves_the_block_in_place(machine: Machine) -> None:
     try:
         machine.sh("iptables -F; iptables -t nat -F; iptables -t mangle -F; iptables -t raw -F")
         assert "DOCKER" not in machine.sh("iptables -S FORWARD")
-        assert_guarded(machine)
+        assert_blocked(machine)
     finally:
         machine.run("systemctl", "restart", "docker", timeout_s=90)  # gives it its rules again
     assert "DOCKER" in machine.sh("iptables -S FORWARD")
-    assert_guarded(machine)
+    assert_blocked(machine)
     cluster.wait_ready([machine])
 
 
-def test_a_restart_of_networkd_leaves_the_guard_up(machine: Machine) -> None:
+def test_a_restart_of_networkd_leaves_the_block_in_place(machine: Machine) -> None:
     before = repairs(machine)
     machine.sh("ip rule add pref 102 to 203.0.113.9 prohibit")
     machine.run("systemctl", "restart", "systemd-networkd", timeout_s=60)
@@ -131,7 +131,7 @@ def test_a_restart_of_networkd_leaves_the_guard_up(machine: Machine) -> None:
         return "203.0.113.9" not in said or Waiting(said)
 
     wait_until(swept, 60, "networkd to remove the rules that are not its own")
-    assert_guarded(machine)
+    assert_blocked(machine)
     assert repairs(machine) == before, "they never went"
 
 
@@ -144,10 +144,10 @@ def test_removed_rules_are_back_without_waiting_for_the_slow_timer(machine: Mach
     print(f"{times} repairs; the slow timer alone would have made {by_the_timer:.1f} at most")
     assert by_the_timer < times
     assert repairs(machine) > before
-    assert_guarded(machine)
+    assert_blocked(machine)
 
 
-def test_after_a_reboot_the_guard_is_up_before_any_container(machine: Machine) -> None:
+def test_after_a_reboot_the_block_is_in_place_before_any_container(machine: Machine) -> None:
     witness = ("docker", "run", "-d", "--name", "witness", "--restart", "always")
     machine.run(*witness, cluster.BOX_IMAGE, "sh", "-c", f"{ASK}; exec sleep 100000")
 
@@ -166,4 +166,4 @@ def test_after_a_reboot_the_guard_is_up_before_any_container(machine: Machine) -
     up = int(shown(METADATA_BLOCK_UNIT, "ActiveEnterTimestampMonotonic"))
     assert 0 < up <= int(shown("docker.service", "InactiveExitTimestampMonotonic"))
     assert METADATA_BLOCK_UNIT in shown("docker.service", "After").split(), "by chance, then"
-    assert_guarded(machine)
+    assert_blocked(machine)

@@ -7,8 +7,8 @@ import pytest
 from tests.lab import (
     cluster,
 )
-from tests.lab.diagnosis import be_well, diagnose
-from tests.lab.fault_table import BY_NAME, IN_THE_GATE, assert_named_and_mend
+from tests.lab.diagnosis import diagnose, wait_healthy
+from tests.lab.fault_table import BY_NAME, IN_THE_GATE, assert_named_and_repair
 from tests.lab.lab import Machine
 from tests.lab.looks import Looks
 
@@ -23,9 +23,9 @@ def test_new_machines_are_not_blamed(first_looks: list[Looks]) -> None:
 def test_the_first_finding_is_the_cause(server: Machine, worker: Machine, name: str) -> None:
     fault = BY_NAME[name]
     machine = {"server": server, "worker": worker}[fault.on]
-    assert_named_and_mend(machine, fault)
+    assert_named_and_repair(machine, fault)
     cluster.wait_ready([machine])
-    be_well(machine, 180)
+    wait_healthy(machine, 180)
 
 
 def test_a_muted_check_blames_nothing(worker: Machine) -> None:
@@ -33,7 +33,7 @@ def test_a_muted_check_blames_nothing(worker: Machine) -> None:
     try:
         assert diagnose(worker)[1]["verdict"]["check"] == "unit.agent"
         cluster.edit_spec(worker, diagnose={"mute": ["unit.agent"]})
-        be_well(worker, 60)
+        wait_healthy(worker, 60)
     finally:
         worker.sh("systemctl enable --quiet nodeagent")
         cluster.edit_spec(worker, diagnose=None)

@@ -1,4 +1,4 @@
-"""`diagnose` compares a node with itself when it was well, and its advice takes the change back."""
+"""`diagnose` compares a node with its baseline, and its advice reverts the change."""
 
 from __future__ import annotations
 
@@ -7,9 +7,14 @@ import json
 import pytest
 
 from nodeagent import paths
-from tests.lab.diagnosis import be_well, remember
+from tests.lab.breaking_changes import (
+    BREAKING_CHANGES,
+    IN_THE_GATE,
+    assert_named_and_reverted,
+    furnish,
+)
+from tests.lab.diagnosis import record_baseline, wait_healthy
 from tests.lab.lab import Machine
-from tests.lab.troubles import IN_THE_GATE, TROUBLES, assert_named_and_taken_back, furnish
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -18,14 +23,14 @@ def furnished(pair: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 @pytest.mark.parametrize("name", IN_THE_GATE)
-def test_the_change_is_named_and_taken_back(worker: Machine, name: str) -> None:
-    [trouble] = [each for each in TROUBLES if each.name == name]
-    assert_named_and_taken_back(worker, trouble)
+def test_the_change_is_named_and_reverted(worker: Machine, name: str) -> None:
+    [change] = [each for each in BREAKING_CHANGES if each.name == name]
+    assert_named_and_reverted(worker, change)
 
 
 def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
     server, worker = pair
-    remember(worker)
+    record_baseline(worker)
     assert f"{worker.name}: no changes since it was last seen healthy" in worker.sh(
         "nodeagent changes"
     )
@@ -43,8 +48,8 @@ def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
         return {change["sentence"] for change in node["changes"]}
 
     assert listed(worker) == expected
-    be_well(worker, 30)  # none of it does any harm
-    worker.sh("nodeagent picture", timeout_s=120)
+    wait_healthy(worker, 30)  # none of it does any harm
+    worker.sh("nodeagent picture", timeout_s=120)  # tries the former name of `record-baseline`
     assert listed(worker) == set()
     assert listed(worker, "--since 1h") > expected
     assert listed(server, "--cluster") >= expected

@@ -1,7 +1,7 @@
 """A lasting connection over an overlay network, and the kernel's forwarding entries for it.
 
 The Engines that lose such entries are not Debian's: NODEAGENT_LAB_DOCKERD names one (versions.py).
-Beside any other, the tests start by hand what the agent would.
+With any other, the tests start by hand what the agent would.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.lab import backups
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
 
-LONGEST_WAIT_S = 5.0  # TCP sends again after 0.2, 0.6, 1.4, 3.0 and 6.2 s
+MAX_WAIT_S = 5.0  # TCP sends again after 0.2, 0.6, 1.4, 3.0 and 6.2 s
 ECHO = """
 import socket
 connection, _ = socket.create_server(("", 7)).accept()
@@ -48,24 +48,28 @@ class Pair:
     worker: Machine
     space: str  # the server's namespace of their overlay network
     db_mac: str
-    is_needed: bool  # whether this Engine loses rows
+    is_needed: bool  # whether this Engine loses FDB entries
 
     def inside(self, command: str) -> str:
         return self.server.sh(f"nsenter --net={self.space} {command}")
 
-    def rows(self, *, is_permanent: bool = True) -> dict[str, str]:
-        """The server's rows: a node for each MAC address."""
+    def entries(self, *, is_permanent: bool = True) -> dict[str, str]:
+        """The server's FDB entries: a node for each MAC address."""
         found = {}
-        for row in json.loads(self.inside("bridge -j fdb")):
-            if "dst" in row and (row["state"] == "permanent") == is_permanent:
-                found[row["mac"]] = row["dst"]
+        for entry in json.loads(self.inside("bridge -j fdb")):
+            if "dst" in entry and (entry["state"] == "permanent") == is_permanent:
+                found[entry["mac"]] = entry["dst"]
         return found
 
     def delete(self, mac: str) -> None:
         self.inside(f"bridge fdb del {mac} dev vxlan0 self")
 
-    def wait_rows(self, expected: dict[str, str], timeout_s: float = 10) -> None:
-        wait_until(lambda: self.rows() == expected or Waiting(self.rows()), timeout_s, "the rows")
+    def wait_entries(self, expected: dict[str, str], timeout_s: float = 10) -> None:
+        wait_until(
+            lambda: self.entries() == expected or Waiting(self.entries()),
+            timeout_s,
+            "the FDB entries",
+        )
 
     def longest_wait_s(self, since: float) -> float:
         """How long the client has been without an answer, until 8 s from now."""
@@ -76,20 +80,22 @@ class Pair:
         print(f"the client has waited {longest_s:.1f} s at most")
         return longest_s
 
-    def is_mending(self) -> bool:
+    def is_repair_running(self) -> bool:
         return self.server.sh(f"systemctl is-active {REPAIR_FDB.unit}", check=False) == "active"
 
-    def have_mended(self) -> None:
+    def ensure_repair_runs(self) -> None:
         """Return when the process runs, and has seen the tables."""
-        if not self.is_needed and not self.is_mending():
+        if not self.is_needed and not self.is_repair_running():
             properties = [f"--property={each}" for each in REPAIR_FDB.properties]
             self.server.run(
                 "systemd-run", "--collect", "-u", REPAIR_FDB.unit, *properties, *REPAIR_FDB.command
             )
         wait_until(
-            lambda: self.is_mending() or Waiting("it does not"), 90, f"{REPAIR_FDB.unit} to run"
+            lambda: self.is_repair_running() or Waiting("it does not"),
+            90,
+            f"{REPAIR_FDB.unit} to run",
         )
-        time.sleep(3)  # the process tells nobody of a first look that found nothing to mend
+        time.sleep(3)  # the process does not report a first pass that found nothing to repair
 
 
 def inspect(machine: Machine, service: str) -> Any:

@@ -1,1 +1,0 @@
-"""Things break on a server and its worker; `diagnose` names them, and its advice mends them."""
