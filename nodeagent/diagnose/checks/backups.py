@@ -25,7 +25,7 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
     is_unsent &= status_text.is_late(summary, summary.sent_at, now)
     if status_text.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
         cause = f"backups: {status_text.message(summary, now)}"
-    elif retention.BEFORE in summary.trouble:  # the spec's key of the command that failed
+    elif retention.BEFORE_COMMAND in summary.trouble:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return

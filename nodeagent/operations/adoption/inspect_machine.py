@@ -17,7 +17,7 @@ INSPECT_SCRIPT = r"""
 import http.client, json, os, pathlib, platform, re, socket, subprocess, sys
 
 def read(path):
-    return pathlib.Path(path).read_text(errors="reendpoint") if os.path.isfile(path) else ""
+    return pathlib.Path(path).read_text(errors="replace") if os.path.isfile(path) else ""
 
 def engine(path):
     connection = http.client.HTTPConnection("engine")

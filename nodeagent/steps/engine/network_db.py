@@ -4,7 +4,7 @@ If Engine 26.1 once fails to set up its bridge at a start, because iptables fail
 bridges in the database and never starts again. 27.5.1 has fixed this, and 20.10 recovers by itself.
 Without the database the Engine creates a new one, with only its built-in networks. So the file is
 renamed only if none of the owner's networks are in it, and it is never deleted.
-docs/decisions/0012-the-engines-store-is-set-aside.md says how running two Engines causes this.
+docs/decisions/0012-the-network-database-is-renamed.md says how running two Engines causes this.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What docs/operations.md says of updates, alongside Debian's other updaters."""
+"""What docs/updates.md says of updates, alongside Debian's other updaters."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def set_updates(machines: list[Machine], updates: dict[str, Any] | None) -> None
 
 
 def of_the_page(**changes: object) -> dict[str, Any]:
-    return {**yaml.safe_load(printed("operations.md", "window: Sat"))["updates"], **changes}
+    return {**yaml.safe_load(printed("updates.md", "window: Sat"))["updates"], **changes}
 
 
 def this_hour() -> str:
@@ -80,7 +80,7 @@ def test_other_updaters_leave_the_engine_alone(pair: list[Machine]) -> None:
 
 def test_another_major_version_of_the_engine_is_only_named(pair: list[Machine]) -> None:
     set_updates(pair, of_the_page(window="never"))
-    said = " ".join(pair[1].sh(printed("operations.md", "# look now").splitlines()[0]).split())
+    said = " ".join(pair[1].sh(printed("updates.md", "# look now").splitlines()[0]).split())
     due, _, held = said.partition("worker1 goes without: ")
     assert "docker.io" not in due
     assert "docker.io 28." in held
@@ -138,7 +138,7 @@ def test_both_get_a_newer_engine_and_a_newer_consul(
 @pytest.mark.ends_cluster
 def test_the_files_for_other_updaters_go_with_the_key_and_with_a_reset(worker: Machine) -> None:
     set_updates([worker], {"window": "never"})
-    files = [printed("operations.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
+    files = [printed("updates.md", name) for name in ("apt.conf.d", "needrestart/conf.d")]
     find = f"ls {' '.join(files)} 2>/dev/null || :"
     assert worker.sh(find).split() == files
     set_updates([worker], None)
