@@ -18,7 +18,7 @@ ADMITTED = "admitted"  # the servers' answer to a request that they grant
 _ID = "[0-9a-f]{16}"
 _MAX_CHARACTERS = 32_768  # of a request; with the answer it must fit Consul's limit of 512 KiB
 
-AnyRequest = TypeVar("AnyRequest", "Request", "EngineRequest")
+AnyRequest = TypeVar("AnyRequest", "TokenRequest", "EngineRequest")
 
 
 def request_id(token: Secret) -> str:

@@ -65,7 +65,7 @@ def _step_results(context: Context) -> list[StepRow]:
     thread.join(limit_s)
     if errors:
         raise errors[0]
-    results = cast("list[StepRow]", list(reported))
+    results = cast("list[StepFacts]", list(reported))
     if thread.is_alive():
         last_name = results[-1]["name"] if results else "nothing"
         message = f"no answer within {limit_s:.1f} s from the step after {last_name}"
