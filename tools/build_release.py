@@ -1,4 +1,4 @@
-"""dist/ holds a release: the wheel, a self-contained file for each architecture, and its page.
+"""Builds a release in dist/: the wheel, a self-contained file for each architecture, and its page.
 
 Architectures can be named: python tools/build_release.py x86_64
 
@@ -33,7 +33,7 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).resolve().parent.parent
 DIST, BUILD = ROOT / "dist", ROOT / "build"
 START = ROOT / "tools" / "release_main.py"
-# The lowest first: its stable-ABI modules suit all.
+# The lowest first: its stable-ABI modules work on all.
 PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
 MACHINES = ("x86_64", "aarch64")
 # The oldest C library with a Python 3.10 of its own is Ubuntu 22.04's 2.35.
@@ -42,10 +42,10 @@ PLATFORMS = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1"
 UNUSED = re.compile(
     r"(^|/)(tests?|__pycache__|bin)/|\.(pyi|pyx|pxd|c|h)$|/RECORD$"
     r"|/WHEEL$|^_?cffi/(?!.*\.(py|so)$)|/sboms/"
-    # With which requests guesses encodings, and nobody here leaves one to guess: 2.6 MB of memory.
+    # requests guesses encodings with it, which no caller here needs. It takes 2.6 MB of memory.
     r"|^charset_normalizer/"
 )
-# Packages without a wheel on PyPI. Theirs is built here, for it has no compiled modules.
+# Packages without a wheel on PyPI. They have no compiled modules, so theirs is built here.
 SOURCE_ONLY = ("sdnotify",)
 ABOUT = "nodeagent/__init__.py"  # has the version, and in a self-contained file the build
 EPOCH = "1700000000"  # a date every zip can hold, and the same in every build
@@ -65,7 +65,14 @@ def dependencies(machine: str) -> Path:
     setup.read(ROOT / "setup.cfg")
     wanted = setup["options"]["install_requires"].split()
     platforms = [f"--platform=manylinux{each}_{machine}" for each in PLATFORMS]
-    parts = [wanted, PYTHONS, platforms, UNUSED.pattern, SOURCE_ONLY, inspect.getsource(on_some)]
+    parts = [
+        wanted,
+        PYTHONS,
+        platforms,
+        UNUSED.pattern,
+        SOURCE_ONLY,
+        inspect.getsource(on_some),
+    ]
     recipe = json.dumps(parts)
     site = BUILD / "release" / hashlib.sha256(recipe.encode()).hexdigest()[:12]
     if site.exists():
@@ -74,7 +81,7 @@ def dependencies(machine: str) -> Path:
     binary = ["--only-binary=:all:", "--implementation=cp", *platforms]
     with tempfile.TemporaryDirectory(dir=site.parent) as scratch:
         from_source = [text for text in wanted if Requirement(text).name in SOURCE_ONLY]
-        # Without --use-pep517, the pip of Debian 12 needs a package `wheel` beside it.
+        # Without --use-pep517, the pip of Debian 12 needs the package `wheel`.
         built = f"--wheel-dir={scratch}/built"
         pip("wheel", "--quiet", "--use-pep517", "--no-deps", built, *from_source)
         binary.append(f"--find-links={scratch}/built")
@@ -86,8 +93,8 @@ def dependencies(machine: str) -> Path:
         whole = Path(scratch, "site")
         for version in PYTHONS:
             wheels = Path(scratch, version)
-            words = ["download", "--quiet", "--no-deps", f"--dest={wheels}", *binary]
-            pip(*words, f"--python-version={version}", *pinned, *on_some(chosen))
+            download = ["download", "--quiet", "--no-deps", f"--dest={wheels}", *binary]
+            pip(*download, f"--python-version={version}", *pinned, *on_some(chosen))
             for wheel in sorted(wheels.glob("*.whl")):
                 unpack(wheel, whole)
         whole.rename(site)
@@ -95,7 +102,10 @@ def dependencies(machine: str) -> Path:
 
 
 def on_some(chosen: Iterable[Mapping[str, Any]]) -> list[str]:
-    """What packages require on some of PYTHONS: pip asks that of the Python it runs on itself."""
+    """Return what the packages require on only some of PYTHONS.
+
+    pip would evaluate these environment markers for the Python that it runs on.
+    """
     requirements = [Requirement(text) for each in chosen for text in each.get("requires_dist", ())]
     pythons = [{"python_version": each, "python_full_version": f"{each}.0"} for each in PYTHONS]
     return sorted(
@@ -125,17 +135,17 @@ def build_wheel(directory: Path) -> Path:
 
 
 def build_file(wheel: Path, version: str, machine: str) -> None:
-    """Make the self-contained file, beside the wheel."""
+    """Build the self-contained file, in the wheel's directory."""
     with tempfile.TemporaryDirectory(dir=BUILD) as scratch:
         whole = Path(scratch, "site-packages")
         shutil.copytree(dependencies(machine), whole)
         unpack(wheel, whole)
-        name_build(whole, wheel)
+        write_build_id(whole, wheel)
         pack(whole, wheel.with_name(f"nodeagent-{version}-{machine}.pyz"), machine)
 
 
-def name_build(site: Path, wheel: Path) -> None:
-    """Have the program say which build it is: a digest of what it is made of, on any processor."""
+def write_build_id(site: Path, wheel: Path) -> None:
+    """Set `__build__` to a digest of the inputs, which is the same for every architecture."""
     packages = sorted(path.name for path in site.glob("*.dist-info"))
     made_of = wheel.read_bytes() + START.read_bytes() + " ".join(packages).encode()
     build = hashlib.sha256(made_of).hexdigest()[:8]
@@ -144,7 +154,7 @@ def name_build(site: Path, wheel: Path) -> None:
 
 
 def pack(site: Path, file: Path, machine: str) -> None:
-    """Make one file of all that is in `site`, which says so where it cannot run."""
+    """Pack `site` into one file, which explains itself on a machine where it cannot run."""
     packed = file.with_suffix(".shiv")
     shiv = [sys.executable, "-m", "shiv", "--site-packages", str(site), "--output-file"]
     shiv += [str(packed), "--console-script", "nodeagent", "--python", "/usr/bin/env python3"]
@@ -180,13 +190,13 @@ def publish(made: Path, version: str, dist: Path) -> None:
             shutil.copy(old, made)
     page = [sys.executable, "-m", "tools.release_page", str(made), version]
     if subprocess.run(page, cwd=ROOT, timeout=60).returncode:
-        sys.exit(1)  # it has said why
+        sys.exit(1)  # it has printed the reason
     dist.mkdir(exist_ok=True)
     for old in dist.glob("nodeagent-*"):
         if not (made / old.name).exists():
             old.unlink()
     for path in made.iterdir():
-        path.replace(dist / path.name)  # in one move: who reads it meanwhile sees whole files
+        path.replace(dist / path.name)  # atomic: a reader never sees a partial file
 
 
 def main(machines: Sequence[str]) -> None:
@@ -194,7 +204,7 @@ def main(machines: Sequence[str]) -> None:
     started = time.monotonic()
     BUILD.mkdir(exist_ok=True)
     with (BUILD / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=BUILD) as scratch:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # setuptools builds in one place, whoever asks
+        fcntl.flock(lock, fcntl.LOCK_EX)  # setuptools always uses the same build directory
         made = Path(scratch)
         wheel = build_wheel(made)
         version = wheel.name.split("-")[1]

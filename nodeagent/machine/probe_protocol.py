@@ -1,9 +1,9 @@
-"""The protocol by which `diagnose` looks at a machine, and the plain data that it gets.
+"""The protocol through which `diagnose` inspects a machine, and the plain data that it returns.
 
-It is apart from `protocols.py` because `diagnose` works where the rest may not: as any user,
-without a spec, on a machine that hangs. So each probe has a short time-out of its own, and may ask
-any program, port or socket, while steps ask only what they need. `adapters/probes.py` looks at this
-machine; the tests of checks have one made of tables.
+It is separate from `protocols.py` because `diagnose` has to work where the rest need not: as any
+user, without a spec, on a machine that hangs. So each probe has a short timeout of its own, and can
+reach any program, port or socket, while steps get only the calls that they need.
+`adapters/probes.py` implements it for this machine; the tests of checks use a fake made of tables.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from nodeagent.machine.model import JsonObject
 
-# Programs start slowly on a busy machine, which is the kind that `diagnose` is asked about.
+# Programs start slowly on a busy machine, and that is where `diagnose` is often run.
 COMMAND_TIMEOUT_S = 1.0
 
 
@@ -43,19 +43,19 @@ class Space:
 
 @dataclass(frozen=True)
 class Answer:
-    """What an HTTP server answered, whatever the status."""
+    """An HTTP response, with any status."""
 
     status: int
     headers: Mapping[str, str]  # names in lower case
-    body: Any  # decoded if the server calls it JSON, else text
+    body: Any  # decoded if the content type is JSON, else text
 
 
 @dataclass(frozen=True)
 class Place:
-    """A directory that somebody has to be able to use."""
+    """A directory or socket that a user must be able to write to, or only to read."""
 
     path: str
-    source: str = ""  # of a container's: the path of this machine that it is to be
+    source: str = ""  # for a container's mount: the path on this machine that should be there
     uid: int = 0
     gid: int = 0
     is_written: bool = True
@@ -63,46 +63,46 @@ class Place:
 
 @dataclass(frozen=True)
 class Way:
-    """A container on a bridge, and a TCP port that it publishes; with 0, its own way out."""
+    """The path to a TCP port that a container on a bridge publishes; port 0: its path out."""
 
     bridge: str
-    address: str
-    inside: int = 0
-    port: int = 0
+    address: str  # the container's
+    inside: int = 0  # the port in the container
+    port: int = 0  # the published port
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stage:
-    """As much of this machine's network as decides whether others and containers meet."""
+    """The network settings that decide whether containers and other machines reach each other."""
 
-    card: str  # the interface at which other machines are
+    card: str  # the interface that leads to other machines
     address: str  # of this machine there, such as 10.0.0.1/16
-    outsider: str  # the address of one of them
+    outsider: str  # the address of one of those machines
     bridges: Mapping[str, str]  # this machine's address on each, likewise
-    settings: Mapping[str, str]  # by their paths below /proc/sys/
-    rules: Mapping[str, str]  # by the command that loads them
+    settings: Mapping[str, str]  # sysctls, by their paths below /proc/sys/
+    rules: Mapping[str, str]  # firewall rules, by the command that loads them
     ways: Sequence[Way]
 
 
 class Probes(Protocol):
-    """Ways to look at this machine; none of them changes anything.
+    """Inspects this machine; no method changes anything.
 
-    What is absent is None or empty. What cannot be looked at raises HostError, and what only root
-    may look at raises PermissionError, which is no fault of the machine's.
+    What is absent is None or empty. What cannot be inspected raises HostError, and what only root
+    may see raises PermissionError, which is no fault of the machine.
 
-    Every call ends within its `timeout_s`, multiplied by `patience`.
+    Every call ends within its `timeout_s`, multiplied by `timeout_factor`.
     """
 
-    patience: float  # 1.0; more on a machine that has more to do than its processors can
+    patience: float  # 1.0; more on a machine whose CPUs are overloaded
 
-    def read(self, path: str, most_bytes: int = 262_144) -> str | None:
+    def read(self, path: str, max_bytes: int = 262_144) -> str | None:
         """Return the beginning of a file."""
 
-    def tail(self, path: str, most_bytes: int = 65_536) -> str | None:
+    def tail(self, path: str, max_bytes: int = 65_536) -> str | None:
         """Return the end of a file."""
 
     def database_trouble(self, path: str) -> str:
-        """Return why a bolt database cannot be opened; "" if it can, or is not there."""
+        """Return why a BoltDB file cannot be opened; "" if it can, or is not there."""
 
     def glob(self, pattern: str) -> tuple[str, ...]:
         """Return the paths that match a shell pattern, sorted."""
@@ -122,34 +122,35 @@ class Probes(Protocol):
     ) -> Answer:
         """Send a GET request to `http://HOST:PORT/PATH`, or to `unix:SOCKET:/PATH`.
 
-        Without an answer, the cause of the HostError is `refused`, `timeout`, `unreachable` or
-        `absent` (there is no such socket), or what the system said.
+        Without a response, the cause of the HostError is `refused`, `timeout`, `unreachable`,
+        `absent` (there is no such socket), or the system's error message. A request for `/v1/…` on
+        127.0.0.1 is sent only if the server has proved to be Consul. Redirects are not followed.
         """
 
     def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
         """Try a TCP connection: connected | refused | timeout | unreachable | the error's text."""
 
     def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
-        """Return the certificate that a TLS server shows, in PEM, whoever signed it."""
+        """Return the certificate that a TLS server presents, in PEM, whoever signed it."""
 
     def ask_dns(self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4) -> str:
-        """Ask a DNS server for records of this kind, such as A or SRV.
+        """Query a DNS server for records of this kind, such as A or SRV.
 
         Returns the answers, sorted and separated by spaces, or why there are none: NXDOMAIN,
         SERVFAIL, timeout, refused, …
         """
 
     def resolve(self, name: str) -> str:
-        """Look a name up as any program does: "" if it has an address, else the resolver's words.
+        """Resolve a name as any program does: "" if it has an address, else the error message.
 
-        This alone has no time-out but the resolver's own.
+        This is the only method without a timeout, other than the resolver's own.
         """
 
-    def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
-        """Try to write a file without a name in each place; return what is wrong there, or ""."""
+    def write(self, targets: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+        """Try to write an unnamed file in each target; return an error or "" for each."""
 
-    def rehearse(self, stage: Stage) -> list[str]:
-        """Try each way on a copy of the network; return what is wrong with it, or ""."""
+    def rehearse(self, setup: Stage) -> list[str]:
+        """Test each path in a copy of the network, in namespaces; return an error or "" each."""
 
     def certificates(self, pem: str) -> list[JsonObject]:
         """Describe each certificate in a text.
@@ -167,8 +168,8 @@ class Probes(Protocol):
     def clock(self) -> JsonObject:
         """Return the machine's times.
 
-        Keys: now (in s since 1970); is_synced (by adjtimex(2); None if that is refused); up_s, for
-        how long this machine runs; uptime_s, the clock by which systemd gives its times. The two
+        Keys: now (in s since 1970); is_synced (by adjtimex(2); None if that is refused); up_s, how
+        long this machine has been up; uptime_s, the clock by which systemd gives its times. The two
         differ in a container, which has its host's clock, and after a suspension.
         """
 

@@ -43,7 +43,7 @@ from tests.unit.expect import GOLDEN, assert_golden
 
 pytestmark = [pytest.mark.lab, needs_root]
 
-SETTLE_S = 15  # for what the managers do soon
+CONVERGE_S = 15  # for what the managers do soon
 EXPIRY_S = 40  # a session of 10 s may last twice as long, and then somebody else has to notice
 ONE, TWO = "127.0.0.1", "127.0.0.2"  # managers' addresses; every server has one
 ENGINES = ("127.0.0.11", "127.0.0.12")
@@ -282,14 +282,16 @@ class Rig:
     def leader(self) -> dict[str, Any]:
         return self.keys().get("docker/swarm/leader", {"value": "", "session": None})
 
-    def wait_leader(self, address: str, timeout_s: float = SETTLE_S) -> None:
+    def wait_leader(self, address: str, timeout_s: float = CONVERGE_S) -> None:
         def leads() -> bool | Waiting:
             found = SwarmManager(self.server).info(address)
             return (found is not None and found.role == "primary") or Waiting(found)
 
         wait_until(leads, timeout_s, f"{address} to lead")
 
-    def wait_nodes(self, manager: str, wanted: dict[str, str], timeout_s: float = SETTLE_S) -> None:
+    def wait_nodes(
+        self, manager: str, wanted: dict[str, str], timeout_s: float = CONVERGE_S
+    ) -> None:
         named = {f"{address}:{ENGINE_PORT}": status for address, status in wanted.items()}
 
         def known() -> bool | Waiting:
@@ -341,7 +343,7 @@ def rig(
     server = authority.issue(request.param, (ONE, TWO))
     with node.running(leader=True):
         # None while the ACL system starts.
-        wait_until(lambda: node.agent.knows_token() or Waiting("no"), SETTLE_S, "its token")
+        wait_until(lambda: node.agent.knows_token() or Waiting("no"), CONVERGE_S, "its token")
         # What the program gives an Engine and the Swarm containers of its node.
         policy = Policy(
             "nodeagent-contract-engine",
@@ -378,7 +380,7 @@ def running(rig: Rig, clean: None) -> Iterator[tuple[Process, Process]]:
         wanted = {**dict.fromkeys(ENGINES, "Healthy"), NOBODY: "Pending"}
         for address in (ONE, TWO):
             rig.wait_nodes(address, wanted)
-        wait_until(lambda: follows(rig, TWO) == f"{ONE}:4000", SETTLE_S, "the second to follow")
+        wait_until(lambda: follows(rig, TWO) == f"{ONE}:4000", CONVERGE_S, "the second to follow")
         yield one, two
 
 
@@ -422,7 +424,7 @@ def test_a_manager_that_ends_leaves_its_lock_until_the_session_ends(
     before = rig.leader()
     assert before["value"] == f"{ONE}:4000"
     one.signal(how)
-    wait_until(lambda: ends(one), SETTLE_S, "its end")
+    wait_until(lambda: ends(one), CONVERGE_S, "its end")
     assert SwarmManager(rig.server).info(ONE) is None
     assert rig.leader() == before
     found = rig.must_ask(TWO)
@@ -457,7 +459,7 @@ def test_a_primary_whose_session_ends_has_to_win_again(rig: Rig, running: object
         new = held["session"] and held["session"]["ID"] != before
         return (bool(new) and leads == [held["value"]] and follow == set(leads)) or Waiting(roles)
 
-    wait_until(agreed, SETTLE_S, "one of them to lead")
+    wait_until(agreed, CONVERGE_S, "one of them to lead")
 
 
 # -- what it answers
@@ -577,7 +579,7 @@ def test_errors(rig: Rig, clean: None) -> None:
             def said(process: Process = process) -> list[tuple[str, str]]:
                 return LINE.findall(process.log.read_text())
 
-            wait_until(said, SETTLE_S, f"words of {name!r}")
+            wait_until(said, CONVERGE_S, f"words of {name!r}")
             found[name] = said()[0]
     compare(rig, "swarm.errors.json", found)
 
@@ -598,7 +600,7 @@ def test_a_manager_without_consul_follows_nobody(rig: Rig) -> None:
     tls = [f"--{name}={rig.server}/node.pem" for name in ("tlscert", "tlskey")]
     words = ["--tlsverify", f"--tlscacert={rig.server}/ca.pem", *tls, "--host=tcp://127.0.0.1:4000"]
     with rig.swarm("manage", "--replication", "--advertise=127.0.0.1:4000", *words, store):
-        wait_until(lambda: SwarmManager(rig.server).info(ONE), SETTLE_S, "an answer")
+        wait_until(lambda: SwarmManager(rig.server).info(ONE), CONVERGE_S, "an answer")
         found = rig.must_ask(ONE)
     assert (found.role, found.primary, found.nodes) == ("replica", "", {})
 
@@ -617,7 +619,7 @@ def test_a_manager_with_another_ones_certificate_is_an_error(
         with pytest.raises(HostError, match=r"127\.0\.0\.1:4000.*verify failed"):
             SwarmManager(stranger).info(ONE)
     for tls, words in ((stranger, "verify failed"), (elsewhere, "IP address mismatch")):
-        # One that shows it, in the place of the manager's.
+        # One that shows it, in place of the manager's.
         with pretender(tls, b""), pytest.raises(HostError, match=words):
             SwarmManager(rig.server).info(ONE)
 
@@ -632,7 +634,7 @@ def pretender(tls: Path, answer: bytes) -> Iterator[None]:
     context.load_cert_chain(tls / "node.pem")
     done = threading.Event()
     with socket.create_server((ONE, 4000)) as server:
-        server.settimeout(SETTLE_S)
+        server.settimeout(CONVERGE_S)
 
         def serve() -> None:
             with contextlib.suppress(OSError):
@@ -640,7 +642,7 @@ def pretender(tls: Path, answer: bytes) -> Iterator[None]:
                 with context.wrap_socket(plain, server_side=True) as connection:
                     connection.recv(1 << 16)
                     if not answer:
-                        done.wait(SETTLE_S)
+                        done.wait(CONVERGE_S)
                     connection.sendall(answer)
 
         thread = threading.Thread(target=serve)

@@ -19,7 +19,7 @@ from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
 from tests.unit.fakes import SPEC
 
-HEAVY = ("docker", "requests", "dns", "psutil", "cryptography", "nacl")
+HEAVY = ("consul", "docker", "requests", "dns", "psutil", "cryptography", "nacl")
 
 
 @pytest.fixture
@@ -115,10 +115,12 @@ def test_keys_in_a_file_that_others_can_read_are_no_secret(
     assert done.stderr.count("\n") == warns
 
 
-def test_status_imports_nothing_heavy() -> None:
+@pytest.mark.parametrize("argv", [["--help"], ["status"], ["status", "--json"]], ids=" ".join)
+def test_help_and_status_import_nothing_heavy(argv: list[str]) -> None:
     """It has to answer at once, on machines that have little."""
     script = (
-        "import sys; from nodeagent.cli import main; main(['status']); main(['status', '--json'])\n"
+        "import contextlib, sys; from nodeagent.cli import main\n"
+        f"with contextlib.suppress(SystemExit): main({argv!r})\n"
         f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
     )
     assert command("-c", script).stderr.splitlines()[-1] == "[]"
@@ -133,7 +135,10 @@ def test_status_imports_a_quarter_of_the_program() -> None:
     own_modules = command("-c", script).stdout.splitlines()[-1]
     for name in ("spec", "machine.protocols", "machine.model", "converge", "steps"):
         assert f"'nodeagent.{name}'" not in own_modules
-    script = f"import sys; import nodeagent.machine.adapters.local_host, nodeagent.agent.step_order; print({OURS})"
+    script = (
+        "import sys, nodeagent.machine.adapters.local_host, nodeagent.agent.step_order\n"
+        f"print({OURS})"
+    )
     everything = command("-c", script).stdout.splitlines()[-1]
     assert "'nodeagent.steps'" in everything
     assert 4 * own_modules.count("nodeagent") < everything.count("nodeagent")
@@ -149,13 +154,14 @@ def test_a_list_of_the_verbs_loads_none_of_them() -> None:
     assert command("-c", script).stdout.splitlines()[-1] == "True []"
 
 
-def test_where_the_agent_tells_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
+def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from nodeagent import paths\n"
-        "from nodeagent.commands import common as node; from nodeagent.machine.adapters import steps_socket\n"
+        "from nodeagent.commands import common\n"
+        "from nodeagent.machine.adapters import steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
-        "steps_socket.serve(paths.STEPS_SOCKET, lambda tell: tell({'name': 'dns'}))\n"
-        "node.ask_steps(rows.append)\n"
+        "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
+        "common.ask_steps(rows.append)\n"
         f"print(rows, [name for name in {HEAVY!r} if name in sys.modules])"
     )
     assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"
@@ -168,7 +174,7 @@ def after_run(spec: Path, expression: str) -> str:
         "from nodeagent.commands import run\n"
         "run.need_root = lambda _: None; paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
-        "from nodeagent.machine.adapters import prefetch as ahead\n"
+        "from nodeagent.machine.adapters import prefetch\n"
         f"print(int(code), {expression})"
     )
     return command("-c", script).stdout.splitlines()[-1]
@@ -177,15 +183,15 @@ def after_run(spec: Path, expression: str) -> str:
 HAS_STEPS = "'nodeagent.agent.step_order' in sys.modules"
 
 
-HAS_KEYS = "ahead.WITH_KEYS.running is not None"
+HAS_KEYS = "prefetch.PKI_PROCESS.running is not None"
 
 
-def test_run_loads_what_diagnoses_only_when_in_trouble(spec: Path) -> None:
+def test_run_loads_what_diagnoses_only_after_a_failure(spec: Path) -> None:
     said = after_run(spec, f"{HAS_STEPS}, 'nodeagent.diagnose' in sys.modules")
     assert said == f"{int(Exit.WAITING)} True False"
 
 
-def test_run_has_the_process_with_keys_begin_before_it_needs_it(spec: Path) -> None:
+def test_run_starts_the_helper_process_before_it_needs_it(spec: Path) -> None:
     assert after_run(spec, HAS_KEYS) == f"{int(Exit.WAITING)} True"
 
 
@@ -195,15 +201,25 @@ def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
     assert said == f"{int(Exit.BAD_SPEC)} False False"
 
 
-@pytest.mark.parametrize("module", ["operations.install", "agent.before_daemons"])
+@pytest.mark.parametrize("module", ["operations.provision.install", "agent.cloned_disk"])
 def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
     script = f"import sys, nodeagent.{module}; print('nodeagent.steps.swarm.step' in sys.modules)"
     assert command("-c", script).stdout == "False\n"
 
 
+@pytest.mark.parametrize("module", ["local_host", "probes", "backup_tools", "overlay_netlink"])
+def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
+    """The verbs that systemd runs before the daemons delay their start."""
+    script = (
+        f"import sys, nodeagent.machine.adapters.{module}\n"
+        "print({'consul', 'docker', 'requests'} & set(sys.modules))"
+    )
+    assert command("-c", script).stdout == "set()\n"
+
+
 def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import image_archives as images\n"
+        "import sys; from nodeagent.machine.adapters import image_archives\n"
         "print({'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"
@@ -211,10 +227,10 @@ def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
 
 def test_the_test_of_imports_can_see_them() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import registry_auth as accounts, http_download as web\n"
+        "import sys; from nodeagent.machine.adapters import consul_sdk, docker_sdk\n"
         f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
     )
-    assert "'docker', 'requests'" in command("-c", script).stderr.splitlines()[-1]
+    assert "'consul', 'docker', 'requests'" in command("-c", script).stderr.splitlines()[-1]
 
 
 def test_a_reader_that_goes_away_is_no_error() -> None:
@@ -229,7 +245,7 @@ def test_a_reader_that_goes_away_is_no_error() -> None:
 
 @pytest.mark.parametrize("words", ["schema", "validate {spec}", "diagnose --list", "status"])
 @pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
-def test_output_that_goes_nowhere_is_one_sentence(words: str, is_closed: bool, spec: Path) -> None:
+def test_output_that_goes_nowhere_is_one_message(words: str, is_closed: bool, spec: Path) -> None:
     with open("/dev/full", "w") as full:
         result = subprocess.run(
             [sys.executable, "-m", "nodeagent", *words.format(spec=spec).split()],

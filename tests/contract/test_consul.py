@@ -30,7 +30,7 @@ from nodeagent.errors import Denied, HostError, NoAnswer, Secret
 from nodeagent.features.services.container_services import NEVER, PublishedService, offer_of
 from nodeagent.machine.adapters import consul as adapter
 from nodeagent.machine.adapters.consul import TIMEOUT_S, LocalConsul
-from nodeagent.machine.adapters.consul_services import DEFINITION, service_of
+from nodeagent.machine.adapters.consul_services import DEFINITION, parse_service
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.adapters.probes import LocalProbes
 from nodeagent.machine.adapters.resolver import DnsResolver
@@ -82,7 +82,7 @@ from tests.unit.fakes import (
 )
 
 REAL = pytest.param("real", marks=[pytest.mark.lab, needs_root])
-SETTLE_S = 15  # for what Consul does soon, but not before it answers
+CONVERGE_S = 15  # for what Consul does soon, but not before it answers
 
 
 SPEC = make_spec("server", servers=1)
@@ -180,12 +180,12 @@ def real_rig(network: None, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         return {path: one.write(path, text) for path, text in files.items()}
 
     with one.running(leader=True):
-        # Before the other node asks, which would remember for 30 s that it has no such token.
-        wait_until(lambda: known(one.agent), SETTLE_S, "the server's token")
+        # Before the other node asks, which would cache for 30 s that it has no such token.
+        wait_until(lambda: known(one.agent), CONVERGE_S, "the server's token")
         prepare(one.agent)
         with two.running(leader=False):
             two.agent.join(one.address)
-            wait_until(lambda: two.agent.leader(), SETTLE_S, "the other node to know the leader")
+            wait_until(lambda: two.agent.leader(), CONVERGE_S, "the other node to know the leader")
             parts = one.agent, two.agent, one.address, two.address, DnsResolver()
             yield Rig(*parts, other_with, write)
 
@@ -234,7 +234,7 @@ def test_everybody_names_the_same_leader(rig: Rig) -> None:
     assert rig.agent.leader() == rig.other.leader() == f"{rig.address}:8300"
 
 
-def test_members_are_told_apart(rig: Rig) -> None:
+def test_members_are_distinguished(rig: Rig) -> None:
     for agent in (rig.agent, rig.other):
         found = {member.address: member for member in agent.members()}
         assert set(found) == {rig.address, rig.other_address}
@@ -248,7 +248,7 @@ def test_what_a_workers_root_registers_is_read(definition: str) -> None:
     """It may register what it likes, and servers look at that in every round."""
     meta = {DEFINITION: definition}
     entry = {"Service": "nodeagent", "Port": 0, "Tags": None, "Meta": meta}
-    assert service_of(entry) == Service("nodeagent", 0, (), {}, ttl_s=0)
+    assert parse_service(entry) == Service("nodeagent", 0, (), {}, ttl_s=0)
 
 
 def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None:
@@ -262,18 +262,20 @@ def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None
             found = rig.agent.registrations("nodeagent")
             return found == {node.node_name: service} or Waiting(found)
 
-        wait_until(synced, SETTLE_S, "the registration to be in the catalogue")
+        wait_until(synced, CONVERGE_S, "the registration to be in the catalogue")
         assert rig.agent.passing("nodeagent") == {node.node_name}
         rig.other.update_ttl_check(service.id, "critical", "contract")
         wait_until(
-            lambda: not rig.agent.passing("nodeagent") or Waiting("it passes"), SETTLE_S, "failure"
+            lambda: not rig.agent.passing("nodeagent") or Waiting("it passes"),
+            CONVERGE_S,
+            "failure",
         )
         assert rig.agent.registrations("nodeagent") == {node.node_name: service}
         assert rig.agent.has_services(node.node_name)
     finally:
         rig.other.deregister(service.id)
     wait_until(
-        lambda: not rig.agent.registrations("nodeagent") or Waiting("there"), SETTLE_S, "its end"
+        lambda: not rig.agent.registrations("nodeagent") or Waiting("there"), CONVERGE_S, "its end"
     )
 
 
@@ -310,7 +312,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
             found = real_rig.agent.registrations("nodeagent")
             return found == {server.node_name: own} or Waiting(found)
 
-        wait_until(synced, SETTLE_S, "the server's own registration")
+        wait_until(synced, CONVERGE_S, "the server's own registration")
         assert real_rig.agent.passing("nodeagent") == {server.node_name}
     finally:
         real_rig.agent.deregister(own.id)
@@ -325,7 +327,7 @@ def test_the_catalogue_has_every_node_with_its_address(rig: Rig) -> None:
     def synced() -> bool | Waiting:
         return rig.agent.nodes() == wanted or Waiting(rig.agent.nodes())
 
-    wait_until(synced, SETTLE_S, "both nodes to be in the catalogue")
+    wait_until(synced, CONVERGE_S, "both nodes to be in the catalogue")
 
 
 def test_so_many_servers_are_kept_at_least(rig: Rig) -> None:
@@ -552,7 +554,7 @@ def container_service(name: str = "web", status: str = "passing", digest: str = 
     }
 
 
-def test_a_containers_service_is_told_from_the_nodes(rig: Rig) -> None:
+def test_a_containers_service_is_distinguished_from_the_nodes(rig: Rig) -> None:
     service = container_service()
     rig.agent.register_container(service)
     assert rig.agent.container_services() == {service["ID"]: Registered("1", is_critical=False)}
@@ -584,8 +586,8 @@ def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
     assert worker.container_services() == {}
 
 
-def test_an_instance_is_as_healthy_as_it_is_vouched_for(rig: Rig) -> None:
-    service = Service("vouched", 1, (), {}, ttl_s=90)
+def test_an_instance_is_as_healthy_as_its_ttl_check(rig: Rig) -> None:
+    service = Service("ttl-checked", 1, (), {}, ttl_s=90)
     rig.agent.register(service)
     rig.other.register(service)
     ours, theirs = f"{rig.address}:1", f"{rig.other_address}:1"
@@ -593,8 +595,10 @@ def test_an_instance_is_as_healthy_as_it_is_vouched_for(rig: Rig) -> None:
     def until(**wanted: bool) -> None:
         expected = {ours: wanted["us"], theirs: wanted["them"]}
         wait_until(
-            lambda: all(each.instances("vouched") == expected for each in (rig.agent, rig.other)),
-            SETTLE_S,
+            lambda: all(
+                each.instances("ttl-checked") == expected for each in (rig.agent, rig.other)
+            ),
+            CONVERGE_S,
             f"the catalogue to say {expected}",
         )
 
@@ -604,11 +608,11 @@ def test_an_instance_is_as_healthy_as_it_is_vouched_for(rig: Rig) -> None:
     rig.agent.update_ttl_check(service.id, "passing", "ready")
     until(us=True, them=True)
     rig.agent.update_ttl_check(service.id, "critical", "once more")
-    rig.agent.register(Service("vouched", 1, ("changed",), {}, ttl_s=90))
+    rig.agent.register(Service("ttl-checked", 1, ("changed",), {}, ttl_s=90))
     until(us=False, them=True)
     for agent in (rig.agent, rig.other):
         agent.deregister(service.id)
-    wait_until(lambda: rig.agent.instances("vouched") == {}, SETTLE_S, "an empty catalogue")
+    wait_until(lambda: rig.agent.instances("ttl-checked") == {}, CONVERGE_S, "an empty catalogue")
 
 
 def test_a_name_in_capitals_is_another_service(rig: Rig) -> None:
@@ -621,7 +625,7 @@ def test_a_name_in_capitals_is_another_service(rig: Rig) -> None:
     def is_synced() -> bool:
         return bool(rig.agent.instances(other.name) and rig.agent.instances(service.name))
 
-    wait_until(is_synced, SETTLE_S, "both in the catalogue")
+    wait_until(is_synced, CONVERGE_S, "both in the catalogue")
     assert rig.agent.instances(service.name) == {f"{rig.address}:1": True}
     assert list(rig.agent.registrations(service.name).values()) == [service]
     assert len(rig.agent.passing(service.name)) == 1
@@ -629,7 +633,7 @@ def test_a_name_in_capitals_is_another_service(rig: Rig) -> None:
     rig.other.deregister(other.id)
 
 
-def test_vouching_needs_a_check_to_vouch_for(rig: Rig) -> None:
+def test_a_ttl_update_needs_a_ttl_check(rig: Rig) -> None:
     with pytest.raises(HostError, match="nodeagent:nothing"):
         rig.agent.update_ttl_check("nodeagent:nothing", "passing", "")
     service = Service("connects", 1, (), {}, tcp=f"{rig.address}:8300")
@@ -649,7 +653,7 @@ class Nobody(LocalProbes):
 @pytest.mark.lab
 @needs_root
 def test_everybody_hears_at_once_how_each_node_stands(real_rig: Rig) -> None:
-    """Also when only the sentence is another one, which Consul would keep to itself for minutes."""
+    """Also when only the message differs, which Consul would keep to itself for minutes."""
     service = Service("nodeagent", 0, ("server",), {"version": "0.1.0"}, ttl_s=90)
     real_rig.agent.register(service)
     heard: list[tuple[str, str]] = []
@@ -663,12 +667,12 @@ def test_everybody_hears_at_once_how_each_node_stands(real_rig: Rig) -> None:
     for health, note in notes:
         real_rig.agent.update_ttl_check(service.id, health, note)
 
-        def told(note: str = note) -> bool | Waiting:
+        def is_reported(note: str = note) -> bool | Waiting:
             nodes = {each["name"]: each for each in cluster_status.read(Nobody())["nodes"]}
             heard[:] = [(each["state"], each["sentence"]) for each in nodes.values()]
             return note in str(heard) or Waiting(heard)
 
-        wait_until(told, SETTLE_S, note)
+        wait_until(is_reported, CONVERGE_S, note)
         assert (note.partition(":")[0].partition(" ")[0], note) in heard
     assert [state for state, _ in heard].count("starting") == 1, "the other node has no agent"
     real_rig.agent.deregister(service.id)
@@ -717,12 +721,14 @@ def test_a_name_that_is_none_hides_no_other(real_rig: Rig) -> None:
 
     def is_listed() -> bool | Waiting:
         listed = service_list.read(Nobody())["services"]
-        places = {each["name"]: [found["place"] for found in each["instances"]] for each in listed}
-        is_complete = len(places) == len(odd_names) + 2
-        own_place = f"{real_rig.address}:{len(odd_names) + 1}"
-        return (is_complete and places["web"] == [own_place]) or Waiting(places)
+        endpoints = {
+            each["name"]: [found["place"] for found in each["instances"]] for each in listed
+        }
+        is_complete = len(endpoints) == len(odd_names) + 2
+        own_endpoint = f"{real_rig.address}:{len(odd_names) + 1}"
+        return (is_complete and endpoints["web"] == [own_endpoint]) or Waiting(endpoints)
 
-    wait_until(is_listed, SETTLE_S, "a list of all services")
+    wait_until(is_listed, CONVERGE_S, "a list of all services")
     assert "shop//web: nobody finds" in service_list.text(service_list.read(Nobody()), 80)
     for id_ in real_rig.agent.container_services():
         real_rig.agent.deregister(id_)
@@ -758,7 +764,7 @@ def test_nobody_can_read_what_a_check_was_answered(real_rig: Rig) -> None:
             [check] = Nobody().get("http://127.0.0.1:8500/v1/health/checks/nginx").body or [{}]
             return check.get("Output") or Waiting(check)
 
-        said = wait_until(output, SETTLE_S, "the check's answer")
+        said = wait_until(output, CONVERGE_S, "the check's answer")
     assert said == f"HTTP GET http://{service.place}/health: 200 OK Output: e"
     real_rig.agent.deregister(service.id)
 
@@ -784,7 +790,7 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
             [check] = Nobody().get("http://127.0.0.1:8500/v1/health/checks/nginx").body or [{}]
             return check.get("Status") == "passing" or Waiting(check)
 
-        wait_until(passes, SETTLE_S, "the check to pass")
+        wait_until(passes, CONVERGE_S, "the check to pass")
     real_rig.agent.deregister(service.id)
 
 
@@ -958,7 +964,7 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     restricted.update_ttl_check(service.id, "passing", "")
     wait_until(
         lambda: rig.agent.instances("nodeagent") == {f"{rig.other_address}:0": True},
-        SETTLE_S,
+        CONVERGE_S,
         "the other node's service",
     )
     assert restricted.instances("nodeagent") == {f"{rig.other_address}:0": True}
@@ -1031,7 +1037,7 @@ def test_only_a_server_changes_the_gossip_key(rig: Rig) -> None:
 SERVER_NAME = f"server.{SPEC.datacenter}.{SPEC.domain}"
 
 
-def test_a_server_and_a_node_of_one_cluster_greet_each_other(rig: Rig) -> None:
+def test_a_server_and_a_node_of_one_cluster_complete_a_tls_handshake(rig: Rig) -> None:
     for agent in (rig.agent, rig.other):
         assert agent.greet(rig.address, SERVER_NAME) == ""
 
@@ -1064,7 +1070,7 @@ def test_a_server_refuses_a_node_of_another_ca(rig: Rig) -> None:
     assert stranger.greet(rig.address, SERVER_NAME).startswith("it refuses this node's certificate")
 
 
-def test_both_cas_are_accepted_while_one_replaces_the_other(rig: Rig) -> None:
+def test_both_cas_are_accepted_while_one_reendpoints_the_other(rig: Rig) -> None:
     both = other_ca()[0] + server_secrets().authorities[0]
     assert rig.other_with({paths.CONSUL_AUTHORITIES: both}).greet(rig.address, SERVER_NAME) == ""
 
@@ -1198,7 +1204,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "services": lambda a: a.services(),
         "register": lambda a: a.register(Service("x", 1, (), {}, ttl_s=30)),
         "deregister": lambda a: a.deregister("nodeagent:x"),
-        "vouch": lambda a: a.update_ttl_check("nodeagent:x", "passing", ""),
+        "update_ttl_check": lambda a: a.update_ttl_check("nodeagent:x", "passing", ""),
         "reload": lambda a: a.reload(),
         "raft": lambda a: a.raft(),
         "knows_token": lambda a: a.knows_token(),
@@ -1226,7 +1232,7 @@ NEED_A_LEADER = (
     "get", "transact", "create_session", "renew_session", "destroy_session", "instances",
     "policies", "put_policy", "tokens", "put_token", "delete_token",
 )  # fmt: skip
-NEED_A_TOKEN = ("services", "register", "deregister", "vouch")
+NEED_A_TOKEN = ("services", "register", "deregister", "update_ttl_check")
 
 
 @pytest.fixture(scope="module")
@@ -1365,7 +1371,7 @@ def test_a_check_that_connects_notices_that_nobody_listens(real_rig: Rig) -> Non
     real_rig.agent.register(Service("closed", 1, (), {}, tcp=closed))
     wait_until(
         lambda: real_rig.other.instances("closed") == {closed: False},
-        2 * SETTLE_S,  # it looks every 10 s
+        2 * CONVERGE_S,  # it looks every 10 s
         "the check to fail",
     )
     assert real_rig.other.instances("open") == {open_: True}
@@ -1403,7 +1409,7 @@ def test_a_watch_wakes_on_changes_below_its_prefix(real_rig: Rig, prefix: str) -
         real_rig.other.transact(Op("set", key, str(next(numbers))))
         return watching.woken.wait(0.2)
 
-    wait_until(lambda: woken_by(f"{prefix}a"), SETTLE_S, "the watch to begin and wake")
+    wait_until(lambda: woken_by(f"{prefix}a"), CONVERGE_S, "the watch to begin and wake")
     session = real_rig.agent.create_session("held", 30)
     assert real_rig.agent.transact(Op("lock", f"{prefix}a", "locked", session=session))
     wait_until(lambda: quiet(watching.woken), 5, "the watch to be quiet again")
@@ -1428,10 +1434,10 @@ def test_what_concerns_other_nodes_does_not_wake_a_worker(
         return watching.woken.wait(0.3)
 
     own, others = KEYS.applied(OTHER), KEYS.applied("worker4")
-    wait_until(lambda: woken_by(own), SETTLE_S, "the watch to begin and wake")
+    wait_until(lambda: woken_by(own), CONVERGE_S, "the watch to begin and wake")
     wait_until(lambda: quiet(watching.woken), 5, "the watch to be quiet again")
     assert not woken_by(others)
-    wait_until(lambda: woken_by(own), SETTLE_S, "the watch to wake all the same")
+    wait_until(lambda: woken_by(own), CONVERGE_S, "the watch to wake all the same")
     watching.stop()
 
 
@@ -1439,20 +1445,22 @@ def test_what_concerns_other_nodes_does_not_wake_a_worker(
 @needs_root
 def test_two_watches_of_one_agent_do_not_mix_up_their_prefixes(real_rig: Rig, prefix: str) -> None:
     """As the loop's are: each has blocked for its own, and neither hears of the other's."""
-    places = f"{prefix}one/", f"{prefix}two/"
-    watching = [Watching(real_rig.agent, place) for place in places]
+    prefixes = f"{prefix}one/", f"{prefix}two/"
+    watching = [Watching(real_rig.agent, watched) for watched in prefixes]
     numbers = itertools.count()
 
-    def woken_by(place: str, which: int) -> bool:
-        real_rig.other.transact(Op("set", f"{place}a", str(next(numbers))))
+    def woken_by(watched: str, which: int) -> bool:
+        real_rig.other.transact(Op("set", f"{watched}a", str(next(numbers))))
         return watching[which].woken.wait(0.2)
 
-    for which, place in enumerate(places):
-        wait_until(functools.partial(woken_by, place, which), SETTLE_S, "the watch to wake")
+    for which, watched in enumerate(prefixes):
+        wait_until(functools.partial(woken_by, watched, which), CONVERGE_S, "the watch to wake")
     for each in watching:
         wait_until(functools.partial(quiet, each.woken), 5, "the watch to be quiet again")
-    for which, place in enumerate(places):
-        wait_until(functools.partial(woken_by, place, which), SETTLE_S, "the watch to wake again")
+    for which, watched in enumerate(prefixes):
+        wait_until(
+            functools.partial(woken_by, watched, which), CONVERGE_S, "the watch to wake again"
+        )
         assert not watching[1 - which].woken.wait(0.3)
         watching[which].woken.clear()
     for each in watching:
@@ -1497,7 +1505,7 @@ def mortal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
     first = ConsulNode(binary, tmp_path / "one", 4, expect=1, dns=-1)
     other = ConsulNode(binary, tmp_path / "two", 5, expect=0, dns=-1, own=OWN, join="127.0.0.4")
     with first.running(leader=True), contextlib.ExitStack() as stack:
-        wait_until(lambda: known(first.agent), SETTLE_S, "the server's token")
+        wait_until(lambda: known(first.agent), CONVERGE_S, "the server's token")
         prepare(first.agent)
         life = stack.enter_context(contextlib.ExitStack())
         life.enter_context(other.running(leader=False))
@@ -1534,12 +1542,12 @@ def test_a_dead_node_is_removed_and_comes_back_if_it_lives(mortal: Mortal) -> No
     for _ in range(2):  # a second time is harmless
         agent.force_leave(name)
         agent.deregister_node(name)
-    wait_until(lambda: not state() or Waiting(state()), SETTLE_S, "no member")
-    wait_until(lambda: name not in agent.nodes() or Waiting("there"), SETTLE_S, "no node")
+    wait_until(lambda: not state() or Waiting(state()), CONVERGE_S, "no member")
+    wait_until(lambda: name not in agent.nodes() or Waiting("there"), CONVERGE_S, "no node")
     assert not agent.has_services(name)
     mortal.live()
     wait_until(lambda: state() == [True] or Waiting(state()), 30, "it to be back")
-    wait_until(lambda: name in agent.nodes() or Waiting("away"), SETTLE_S, "its node")
+    wait_until(lambda: name in agent.nodes() or Waiting("away"), CONVERGE_S, "its node")
 
 
 def test_a_node_made_anew_at_once_is_registered_as_its_former_until_that_is_removed(
@@ -1573,5 +1581,5 @@ def test_a_watch_wakes_after_an_outage(network: None, tmp_path: Path) -> None:
     watching = Watching(node.agent, "x/")
     with node.running(leader=True):
         # Nothing was written: it wakes because something may have been while nobody could tell.
-        assert watching.woken.wait(SETTLE_S)
+        assert watching.woken.wait(CONVERGE_S)
     watching.stop()

@@ -47,11 +47,11 @@ def file(name: str, **state: object) -> JsonObject:
     }
 
 
-def write(place: Path, content: JsonObject) -> None:
-    place.mkdir(parents=True, exist_ok=True)
-    temporary = place / f".tmp-{FILE}"
+def write(directory: Path, content: JsonObject) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    temporary = directory / f".tmp-{FILE}"
     temporary.write_text(json.dumps(content))
-    temporary.rename(place / FILE)
+    temporary.rename(directory / FILE)
 
 
 Next = Callable[[], list[str]]
@@ -65,15 +65,15 @@ def root(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def next_names(root: Path) -> Next:
-    """The names of the containers, as they are told next."""
-    told: Queue[tuple[RunningContainer, ...]] = Queue()
+    """The names of the containers, as they are reported next."""
+    reported: Queue[tuple[RunningContainer, ...]] = Queue()
     threading.Thread(
-        target=EngineFiles(lambda: root).watch, args=(told.put, threading.Event()), daemon=True
+        target=EngineFiles(lambda: root).watch, args=(reported.put, threading.Event()), daemon=True
     ).start()
-    return lambda: sorted(container.name for container in told.get(timeout=WAIT_S))
+    return lambda: sorted(container.name for container in reported.get(timeout=WAIT_S))
 
 
-def test_each_news_is_told(root: Path, next_names: Next) -> None:
+def test_each_change_is_reported(root: Path, next_names: Next) -> None:
     assert next_names() == []
     containers = root / "containers"
     write(containers / "a", file("a"))
@@ -92,7 +92,7 @@ def test_each_news_is_told(root: Path, next_names: Next) -> None:
     assert next_names() == ["c"]
 
 
-def test_what_was_there_before_is_told_at_once(root: Path, next_names: Next) -> None:
+def test_what_was_there_before_is_reported_at_once(root: Path, next_names: Next) -> None:
     write(root / "containers/a", file("a"))
     while next_names() != ["a"]:  # it may have begun before
         pass
@@ -104,43 +104,43 @@ def test_a_file_that_outlived_its_container_counts_for_nothing(root: Path) -> No
     write(root / "containers/b", file("b", Pid=2**22 + 1))
     write(root / "containers/c", {"no": "container"})
     write(root / "231072.231072/containers/d", file("d"))  # as with userns-remap
-    told: Queue[tuple[RunningContainer, ...]] = Queue()
+    reported: Queue[tuple[RunningContainer, ...]] = Queue()
     watch = EngineFiles(lambda: root).watch
-    threading.Thread(target=watch, args=(told.put, threading.Event()), daemon=True).start()
-    assert [container.name for container in told.get(timeout=WAIT_S)] == ["d"]
+    threading.Thread(target=watch, args=(reported.put, threading.Event()), daemon=True).start()
+    assert [container.name for container in reported.get(timeout=WAIT_S)] == ["d"]
 
 
 class Engine:
-    """Tells which containers are healthy; an Engine since 25.0 does not write that down."""
+    """Reports which containers are healthy; an Engine since 25.0 does not write that down."""
 
     def __init__(self) -> None:
         self.healthy: frozenset[str] | None = frozenset()
-        self.asked = 0
+        self.queries = 0
 
     def __call__(self) -> frozenset[str] | None:
-        self.asked += 1
+        self.queries += 1
         return self.healthy
 
 
-def test_health_is_the_engines_word(root: Path) -> None:
+def test_health_comes_from_the_engine(root: Path) -> None:
     engine = Engine()
-    told: Queue[tuple[RunningContainer, ...]] = Queue()
+    reported: Queue[tuple[RunningContainer, ...]] = Queue()
     watch = EngineFiles(lambda: root, engine).watch
-    threading.Thread(target=watch, args=(told.put, threading.Event()), daemon=True).start()
-    assert told.get(timeout=WAIT_S) == ()
+    threading.Thread(target=watch, args=(reported.put, threading.Event()), daemon=True).start()
+    assert reported.get(timeout=WAIT_S) == ()
     write(root / "containers/a", file("a"))
-    assert [container.health for container in told.get(timeout=WAIT_S)] == [""]
-    assert engine.asked == 0, "nobody here has a HEALTHCHECK"
+    assert [container.health for container in reported.get(timeout=WAIT_S)] == [""]
+    assert engine.queries == 0, "nobody here has a HEALTHCHECK"
     write(root / "containers/a", file("a", Health={"Status": "starting"}))
-    assert [container.health for container in told.get(timeout=WAIT_S)] == ["starting"]
+    assert [container.health for container in reported.get(timeout=WAIT_S)] == ["starting"]
     for healthy, expected in ((frozenset({ID}), "healthy"), (frozenset(), "starting")):
         engine.healthy = healthy
-        assert [container.health for container in told.get(timeout=WAIT_S)] == [expected]
+        assert [container.health for container in reported.get(timeout=WAIT_S)] == [expected]
     engine.healthy = None  # it does not answer: what it said last still counts
-    asked = engine.asked
-    while engine.asked < asked + 2:
+    queries = engine.queries
+    while engine.queries < queries + 2:
         pass
-    assert told.empty()
+    assert reported.empty()
 
 
 def test_what_is_read_in_a_file() -> None:
@@ -173,7 +173,7 @@ def test_ports_for_this_machine_alone_and_unpublished_ones_do_not_count() -> Non
 
 
 def test_a_task_ends_before_its_process_hears_of_it() -> None:
-    """The Engine notes a stop first. It does so for any signal, so others are not judged by it."""
+    """The Engine records a stop first. It does so for any signal, so this is only for tasks."""
     content = {**file("web.2.x4k1"), "HasBeenManuallyStopped": True}
     assert read(json.dumps(content)) is not None
     content["Config"]["Labels"] = {

@@ -141,7 +141,7 @@ REFUSED: dict[str, tuple[Any, Sequence[str], str]] = {
     "unknown-key": ({"no-such-option": 1}, (), "don't match any configuration option: no-such-"),
     "wrong-type": ({"debug": "yes"}, (), "json: cannot unmarshal string into Go"),
     "text-for-a-list": ({"dns": "10.0.0.1"}, (), "json: cannot unmarshal string into Go"),
-    "hosts-in-both-places": (
+    "hosts-in-flag-and-file": (
         {"hosts": ["tcp://127.0.0.1:2375"]},
         (),
         "specified both as a flag and in the configuration file: hosts",
@@ -155,9 +155,9 @@ REFUSED: dict[str, tuple[Any, Sequence[str], str]] = {
 
 @REALLY
 def test_what_it_refuses_it_says_and_touches_nothing(make: Make, name: str, tmp_path: Path) -> None:
-    for case, (options, flags, words) in REFUSED.items():
+    for case, (options, flags, message) in REFUSED.items():
         said = make(name, tmp_path / case)(json.dumps(options), flags=flags)
-        assert words in said.refusals[0], case
+        assert message in said.refusals[0], case
         assert "\n" not in said.refusals[0]
         assert "candidate" not in said.refusals[0], "the file's real name is another"
         assert said.touched == (), case
@@ -167,7 +167,7 @@ def test_what_it_refuses_it_says_and_touches_nothing(make: Make, name: str, tmp_
 def test_what_it_finds_only_when_it_starts_it_does_not_say(
     make: Make, name: str, tmp_path: Path
 ) -> None:
-    """Why the options have rules of our own, and the Engine a way back."""
+    """Why the options have rules of our own, and the Engine a rollback."""
     late = ({"bip": "10.99.0.1/33"}, {"log-driver": "none-such"}, {"bridge": "none-such"})
     said = make(name, tmp_path)(*map(json.dumps, late))
     assert said.refusals == ("", "", "")

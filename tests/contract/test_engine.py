@@ -21,8 +21,16 @@ from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer, Secret
 from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, TIMEOUT_S, DockerDaemon
 from nodeagent.machine.docker_protocols import ContainerEngine, SwarmEngine
-from nodeagent.machine.model import Container, ContainerState, SwarmInfo, SwarmNode, Unit
+from nodeagent.machine.model import (
+    Container,
+    ContainerState,
+    JsonObject,
+    SwarmInfo,
+    SwarmNode,
+    Unit,
+)
 from nodeagent.machine.published_containers import Published, RunningContainer
+from nodeagent.machine.swarm_services import force_update, with_force_update
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
@@ -34,7 +42,7 @@ from tests.unit.fakes import World, make_spec
 REAL = pytest.param("real", marks=[pytest.mark.lab, needs_root])
 CANARY = "canary-7d20aa"
 LABELS = {"nodeagent.cluster": "demo", "other": "Zürich"}
-SETTLE_S = 20  # for what a Swarm does soon, but not before it answers
+CONVERGE_S = 20  # for what a Swarm does soon, but not before it answers
 DAEMON_TIMEOUT_S = 2 * TIMEOUT_S  # a bound for "does not hang" where the adapter allows TIMEOUT_S
 
 
@@ -303,16 +311,78 @@ def test_a_standalone_container_on_an_overlay_network_is_an_attachment(
         machine.sh(f"docker run -d --name attached --network over {images.BOX_IMAGE} sleep 999")
         assert engine.swarm_attached_nodes() == {swarm(engine).node_id}
         machine.sh("docker rm -f attached")
-        wait_until(lambda: not engine.swarm_attached_nodes(), SETTLE_S, "its attachment to end")
+        wait_until(lambda: not engine.swarm_attached_nodes(), CONVERGE_S, "its attachment to end")
     finally:
         machine.sh("docker rm -f attached", check=False)
+        engine.swarm_leave()
+
+
+@pytest.mark.lab
+@needs_root
+def test_updates_through_the_sdk_lose_no_field(machine: Machine, tmp_path: Path) -> None:
+    engine = daemon(machine)
+    engine.swarm_init(machine.address, LABELS)
+    try:
+        machine.sh("docker swarm update --autolock --task-history-limit 3")
+        show_spec = "docker info --format '{{json .Swarm.Cluster.Spec}}'"
+        swarm_spec, tokens = machine.sh(show_spec), engine.swarm_tokens()
+        engine.swarm_rotate_tokens()
+        assert not set(tokens) & set(engine.swarm_tokens())
+        assert machine.sh(show_spec) == swarm_spec
+        assert engine.swarm_unlock_key().reveal() == machine.sh("docker swarm unlock-key -q")
+        machine.sh("docker swarm update --autolock=false")
+
+        [manager] = engine.swarm_nodes()
+        engine.swarm_set(manager, "pause", {"disk": "ssd"})
+        [manager] = engine.swarm_nodes()
+        assert (manager.role, manager.availability) == ("manager", "pause")
+        assert manager.labels == {"disk": "ssd"}
+
+        machine.sh(f"curl -sSf {machine.lab.serve(images.box_archive())} | docker load")
+        machine.sh(
+            "docker service create --detach --no-resolve-image --name web --cap-add NET_RAW "
+            f"--ulimit nofile=99 --rollback-order start-first {images.BOX_IMAGE} sleep 999"
+        )
+
+        def has_force_update(value: int, spec: JsonObject | None) -> bool:
+            """An update is ignored if the Swarm has changed the service in the meantime."""
+            [service] = engine.swarm_services()
+            if force_update(service.spec) == value:
+                return True
+            assert engine.swarm_update(service, spec) == ""
+            return False
+
+        [created] = engine.swarm_services()
+        forced = with_force_update(created.spec, 1)
+        wait_until(lambda: has_force_update(1, forced), CONVERGE_S, "the update")
+        assert engine.swarm_services()[0].spec == forced
+        wait_until(lambda: has_force_update(0, None), CONVERGE_S, "the rollback")
+        assert engine.swarm_services()[0].spec == created.spec
+        wait_until(engine.swarm_service_tasks, CONVERGE_S, "a task")
+        assert not engine.has_tasks(), "the node is paused"
+
+        mtu = {"com.docker.network.driver.mtu": "1400"}
+
+        def has_new_ingress() -> bool | Waiting:
+            try:
+                engine.swarm_replace_ingress(mtu)
+            except HostError as error:  # the old one is not gone yet
+                return Waiting(error)
+            return True
+
+        wait_until(has_new_ingress, CONVERGE_S, "a new ingress network")
+        wait_until(lambda: mtu.items() <= engine.swarm_ingress().items(), CONVERGE_S, "its MTU")
+
+        engine.save_image(images.BOX_IMAGE, tmp_path / "box.tar")
+        assert len(engine.load_image(tmp_path / "box.tar", ignore)) == 1
+    finally:
         engine.swarm_leave()
 
 
 def joined(rig: Rig, role: int) -> None:
     rig.one.swarm_init(rig.address, LABELS)
     rig.two.swarm_join(rig.other_address, rig.manager, rig.one.swarm_tokens()[role])
-    wait_until(lambda: swarm(rig.one).nodes == 2, SETTLE_S, "the manager to list both")
+    wait_until(lambda: swarm(rig.one).nodes == 2, CONVERGE_S, "the manager to list both")
 
 
 def test_a_worker_knows_its_swarm_and_manages_nothing(rig: Rig) -> None:
@@ -337,7 +407,7 @@ def test_a_second_manager_sees_what_the_first_sees(rig: Rig) -> None:
         found = swarm(rig.two)
         return found.nodes == 2 or Waiting(found)
 
-    wait_until(same, SETTLE_S, "the second manager to list both")
+    wait_until(same, CONVERGE_S, "the second manager to list both")
     found = swarm(rig.two)
     assert (found.state, found.is_manager, found.error) == ("active", True, "")
     assert (found.cluster_id, found.labels) == (first.cluster_id, LABELS)
@@ -362,7 +432,7 @@ def test_a_manager_goes_on_alone_with_the_swarm_as_it_was(rig: Rig) -> None:
         found = swarm(rig.one)
         return (found.state, found.error) == ("active", "") or Waiting(found)
 
-    wait_until(alone, SETTLE_S, "one manager")
+    wait_until(alone, CONVERGE_S, "one manager")
     after = swarm(rig.one)
     assert (after.cluster_id, after.labels) == (before.cluster_id, before.labels)
     assert (after.node_id, after.is_manager) == (before.node_id, True)
@@ -409,7 +479,7 @@ def test_a_manager_lists_every_node_and_a_worker_none(rig: Rig) -> None:
         found = node(rig, second.node_id)
         return (found is not None and found.state == "ready") or Waiting(found)
 
-    wait_until(ready, SETTLE_S, "the worker to be ready")
+    wait_until(ready, CONVERGE_S, "the worker to be ready")
     own, other = node(rig, first.node_id), node(rig, second.node_id)
     assert own is not None
     assert other is not None
@@ -438,7 +508,7 @@ def test_a_node_is_promoted_drained_and_demoted(rig: Rig) -> None:
         return lambda: swarm(rig.two).is_manager == wanted or Waiting(swarm(rig.two))
 
     rig.one.swarm_change(id_, role="manager")
-    wait_until(is_manager(True), SETTLE_S, "it to be a manager")
+    wait_until(is_manager(True), CONVERGE_S, "it to be a manager")
     rig.one.swarm_change(id_, availability="drain")
     found = node(rig, id_)
     assert found is not None
@@ -446,7 +516,7 @@ def test_a_node_is_promoted_drained_and_demoted(rig: Rig) -> None:
     with pytest.raises(HostError):
         rig.one.swarm_remove(id_)
     rig.one.swarm_change(id_, role="worker")
-    wait_until(is_manager(False), SETTLE_S, "it to be a worker")
+    wait_until(is_manager(False), CONVERGE_S, "it to be a worker")
     found = node(rig, id_)
     assert found is not None
     assert (found.role, found.availability) == ("worker", "drain")
@@ -462,7 +532,7 @@ def test_labels_are_added_and_none_is_changed(rig: Rig) -> None:
     assert (found.labels, found.role) == ({"tier": "db", "zone": "a"}, "worker")
 
 
-def test_who_was_removed_while_it_ran_is_not_told(rig: Rig) -> None:
+def test_who_was_removed_while_it_ran_is_not_notified(rig: Rig) -> None:
     joined(rig, 0)
     before = swarm(rig.two)
     rig.one.swarm_remove(before.node_id)
@@ -481,7 +551,7 @@ def test_who_left_is_removed_from_the_list(rig: Rig) -> None:
         found = node(rig, id_)
         return (found is not None and found.state == "down") or Waiting(found)
 
-    wait_until(down, SETTLE_S, "it to be known as down")
+    wait_until(down, CONVERGE_S, "it to be known as down")
     for _ in range(2):  # a second time is harmless
         rig.one.swarm_remove(id_)
         assert node(rig, id_) is None
@@ -614,8 +684,8 @@ def containers(request: pytest.FixtureRequest) -> Iterator[ContainerRig]:
         def halt(name: str) -> None:
             engine.containers[name] = replace(engine.containers[name], status="exited")
 
-        def refuse(words: str) -> None:
-            machine.config_error = words
+        def refuse(message: str) -> None:
+            machine.config_error = message
 
         yield ContainerRig(engine, archive, halt, refuse, lambda: engine.lives["probe"], engine.end)
         return
@@ -707,14 +777,14 @@ def test_a_container_that_is_not_there_cannot_be_started(containers: ContainerRi
 def test_a_container_is_restarted_whether_it_runs_or_not(containers: ContainerRig) -> None:
     engine, running = containers.engine, ContainerState(container().definition, "running")
     engine.run_container(container())
-    wait_until(lambda: containers.lives() == 1, SETTLE_S, "its first words")
+    wait_until(lambda: containers.lives() == 1, CONVERGE_S, "its first output")
     engine.restart_container("probe")
     assert engine.container("probe") == running
-    wait_until(lambda: containers.lives() == 2, SETTLE_S, "its second life")
+    wait_until(lambda: containers.lives() == 2, CONVERGE_S, "its second life")
     containers.halt("probe")
     engine.restart_container("probe")
     assert engine.container("probe") == running
-    wait_until(lambda: containers.lives() == 3, SETTLE_S, "its third life")
+    wait_until(lambda: containers.lives() == 3, CONVERGE_S, "its third life")
 
 
 def test_a_container_that_is_not_there_cannot_be_restarted(containers: ContainerRig) -> None:
@@ -738,9 +808,9 @@ def test_a_container_is_removed_whether_it_runs_or_not(
 def test_a_container_that_ends_is_started_again_unless_it_may_end(containers: ContainerRig) -> None:
     engine = containers.engine
     engine.run_container(container())
-    wait_until(lambda: containers.lives() == 1, SETTLE_S, "its first words")
+    wait_until(lambda: containers.lives() == 1, CONVERGE_S, "its first output")
     containers.end("probe")
-    wait_until(lambda: containers.lives() == 2, SETTLE_S, "its second life")
+    wait_until(lambda: containers.lives() == 2, CONVERGE_S, "its second life")
     for _ in range(2):  # a second time is harmless
         engine.let_end("probe")
     containers.end("probe")
@@ -749,15 +819,15 @@ def test_a_container_that_ends_is_started_again_unless_it_may_end(containers: Co
         found = engine.container("probe")
         return (found is not None and found.status == "exited") or Waiting(str(found))
 
-    wait_until(status, SETTLE_S, "it to have ended")
+    wait_until(status, CONVERGE_S, "it to have ended")
     assert containers.lives() == 2
     engine.start_container("probe")
-    wait_until(lambda: containers.lives() == 3, SETTLE_S, "its third life")
+    wait_until(lambda: containers.lives() == 3, CONVERGE_S, "its third life")
     with pytest.raises(HostError):
         engine.let_end("none-such")
 
 
-def test_a_container_is_told_from_one_with_other_dns_but_not_by_its_token(
+def test_a_container_differs_from_one_with_other_dns_but_not_by_its_token(
     containers: ContainerRig,
 ) -> None:
     """The digest of what it reads at its start counts the token."""
@@ -805,16 +875,18 @@ def test_a_watch_wakes_when_a_container_has_ended(machines: tuple[Machine, Machi
 
     try:
         restart = "docker restart --time 1 probe"
-        wait_until(lambda: woken_by(restart), SETTLE_S, "the watch to begin and wake")
+        wait_until(lambda: woken_by(restart), CONVERGE_S, "the watch to begin and wake")
         woken.clear()
         assert not woken_by(
             "docker exec probe true; docker rename probe other; docker rename other probe"
         )
         assert woken_by("docker kill probe")
         machines[0].sh("docker start probe; systemctl restart docker.service")
-        wait_until(lambda: engine.container("probe") is not None, SETTLE_S, "the Engine to be back")
+        wait_until(
+            lambda: engine.container("probe") is not None, CONVERGE_S, "the Engine to be back"
+        )
         woken.clear()
-        wait_until(lambda: woken_by(restart), SETTLE_S, "the watch to have found it again")
+        wait_until(lambda: woken_by(restart), CONVERGE_S, "the watch to have found it again")
     finally:
         stop.set()
         machines[0].sh("docker rm -f probe")
@@ -866,7 +938,7 @@ def test_a_container_that_crashes_says_why(machines: tuple[Machine, Machine]) ->
         found = engine.container("probe")
         return found if found is not None and found.restarts else Waiting(found)
 
-    found = wait_until(crashed, SETTLE_S, "a restart")
+    found = wait_until(crashed, CONVERGE_S, "a restart")
     assert "* Zürich: boom" in found.last_lines
     machines[0].sh("docker rm -f probe")
 
@@ -945,7 +1017,7 @@ def test_something_else_on_its_socket_is_an_error(tmp_path: Path, answer: bytes)
     with socket.socket(socket.AF_UNIX) as server, ThreadPoolExecutor(1) as pool:
         server.bind(str(path))
         server.listen()
-        server.settimeout(SETTLE_S)
+        server.settimeout(CONVERGE_S)
 
         def serve() -> None:
             end, _ = server.accept()
@@ -960,8 +1032,9 @@ def test_something_else_on_its_socket_is_an_error(tmp_path: Path, answer: bytes)
 
 
 class _Pulling(BaseHTTPRequestHandler):
-    """An Engine whose pull goes on for a while and then fails."""
+    """An Engine whose pull goes on for a while and then fails. It streams in chunks, too."""
 
+    protocol_version = "HTTP/1.1"
     lines: tuple[bytes, ...] = ()
 
     def do_GET(self) -> None:
@@ -975,9 +1048,12 @@ class _Pulling(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.send_response(200)
         self.send_header("Api-Version", "1.41")
+        self.send_header("Transfer-Encoding", "chunked")
+        self.send_header("Connection", "close")  # the server has only one thread
         self.end_headers()
         for line in lines:
-            self.wfile.write(line + b"\r\n")
+            self.wfile.write(b"%x\r\n%s\r\n\r\n" % (len(line) + 2, line))
+        self.wfile.write(b"0\r\n\r\n")
 
     def log_message(self, *_: object) -> None:
         pass
@@ -987,17 +1063,21 @@ PROGRESS = b'{"status": "Downloading", "progressDetail": {"current": 1, "total":
 
 
 @pytest.mark.parametrize(
-    ("last", "is_error"),
-    [(b'{"status": "Done"}', False), (b'{"error": "unexpected EOF"}', True), (b'{"cut', True)],
+    ("last", "is_error", "messages"),
+    [
+        (b'{"status": "Done"}', False, 3),
+        (b'{"error": "unexpected EOF"}', True, 3),
+        (b'{"cut', True, 2),
+    ],
 )
 def test_a_pull_is_over_when_the_engine_says_so(
-    tmp_path: Path, last: bytes, is_error: bool
+    tmp_path: Path, last: bytes, is_error: bool, messages: int
 ) -> None:
     handler = type("_This", (_Pulling,), {"lines": (PROGRESS, PROGRESS, last)})
-    path, told = tmp_path / "docker.sock", [0]
+    path, heartbeats = tmp_path / "docker.sock", [0]
 
     def alive() -> None:
-        told[0] += 1
+        heartbeats[0] += 1
 
     with serving(UnixStreamServer(str(path), handler)):
         expected: AbstractContextManager[object] = nullcontext()
@@ -1005,7 +1085,7 @@ def test_a_pull_is_over_when_the_engine_says_so(
             expected = pytest.raises(HostError, match="some/image")
         with expected:
             DockerDaemon(socket=path, name="it").pull_image("some/image", alive)
-    assert told == [3]
+    assert heartbeats == [messages]
 
 
 class _Listing(_Pulling):

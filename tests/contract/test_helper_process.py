@@ -1,10 +1,12 @@
-"""Adapters in a process of their own answer as in this one, and leave nothing here."""
+"""Adapters in a helper process return the same as in this one, and load nothing here."""
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -46,8 +48,8 @@ class Sample:
         return seconds
 
 
-def sample(*remembers: str) -> OutOfProcess:
-    return OutOfProcess(__name__, "Sample", remembers)
+def sample(*cached_methods: str) -> OutOfProcess:
+    return OutOfProcess(__name__, "Sample", cached_methods)
 
 
 def test_certificates_are_the_same_as_in_this_process() -> None:
@@ -68,7 +70,7 @@ def test_what_follows_from_the_arguments_is_asked_once() -> None:
 
 
 def test_two_can_share_a_process() -> None:
-    shared = helper_process.Process()
+    shared = helper_process.HelperProcess()
     adapters = [OutOfProcess(__name__, "Sample", process=shared) for _ in range(2)]
     assert [adapter.count() for adapter in adapters] == [1, 2], "each kind is there once"
     pki: Any = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki", process=shared)
@@ -78,8 +80,8 @@ def test_two_can_share_a_process() -> None:
 
 
 def test_it_can_begin_before_it_is_asked() -> None:
-    """The agent's own start and that of its process with keys then take no longer than one."""
-    process = helper_process.Process("wave")
+    """The agent's own start and that of its helper process then take no longer than one."""
+    process = helper_process.HelperProcess("wave")
     process.start()
     begun = process.running
     assert begun is not None
@@ -130,32 +132,52 @@ def test_what_was_slow_to_start_stays_longer(
 
 def test_who_waits_is_alive() -> None:
     beats: list[None] = []
-    sample().call("take", 2.5 * helper_process.ALIVE_S, alive=lambda: beats.append(None))
+    sample().call("take", 2.5 * helper_process.ALIVE_INTERVAL_S, alive=lambda: beats.append(None))
     assert len(beats) >= 2
 
 
-def test_the_agent_loads_none_of_these_libraries(tmp_path: Path) -> None:
-    """Each of them would stay in its memory for as long as it runs."""
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield unused.getsockname()[1]
+
+
+def test_the_agent_loads_only_the_clients_and_each_at_its_first_request(
+    tmp_path: Path, closed_port: int
+) -> None:
+    """A library stays in its memory for as long as it runs."""
     archive = tmp_path / "archive"
     archive.write_text("x")
     script = f"""
-import contextlib, sys
-from nodeagent.machine.adapters import openssl
-openssl.leave_out()
+import contextlib, pathlib, sys
+from nodeagent import paths
+paths.CONSUL_HTTP_PORT = {closed_port}
+paths.CONSUL_TOKENS = paths.ENGINE_SOCKET = pathlib.Path({str(tmp_path / "absent")!r})
 from nodeagent.agent import main_loop
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import resolver
 from nodeagent.machine.adapters.local_host import local_host
+def clients():
+    return sorted({{"consul", "docker", "requests"}} & set(sys.modules))
 host = local_host()
 host.pki.seed()
 host.web.digest({str(archive)!r})
-host.consul.self()
-host.engine.info()
-resolver.CONSUL = resolver.CONSUL_IN_PUBLIC = ("127.0.0.1", 1)  # nobody is there
+print(clients())
+assert host.consul.self() is None
+print(clients())
+assert host.engine.info() is None
+print(clients())
+resolver.CONSUL = resolver.CONSUL_LINK_LOCAL = ("127.0.0.1", {closed_port})
 with contextlib.suppress(HostError):
     host.resolver.consul_servers("consul")
-large = {{"cryptography", "requests", "urllib3", "docker", "ssl", "_hashlib", "dns.resolver"}}
-print(large & set(sys.modules))
+print({{"cryptography", "nacl", "dns.resolver"}} & set(sys.modules))
 """
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert (ran.stdout, ran.stderr) == ("set()\n", "")
+    assert ran.stderr == ""
+    assert ran.stdout.splitlines() == [
+        "[]",
+        "['consul', 'requests']",
+        "['consul', 'docker', 'requests']",
+        "set()",
+    ]

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.machine.consul_protocol import ConsulAgent
 from tests.contract.surroundings import ConsulNode, own_network
-from tests.contract.test_consul import OWN, REAL, SETTLE_S, fake_node, known, prepare
+from tests.contract.test_consul import CONVERGE_S, OWN, REAL, fake_node, known, prepare
 from tests.lab import images
 from tests.lab.host import Waiting, wait_until
 from tests.unit.fakes import World
@@ -51,7 +51,7 @@ def three(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Three]:
     with own_network(), contextlib.ExitStack() as stack:
         stack.enter_context(one.running(leader=False))
         stack.enter_context(two.running(leader=True))
-        wait_until(lambda: known(one.agent), SETTLE_S, "the servers' token")
+        wait_until(lambda: known(one.agent), CONVERGE_S, "the servers' token")
         prepare(one.agent)
         stack.enter_context(worker.running(leader=False))
         yield Three(one.agent, two.agent, two.name, worker.agent, worker.name)
@@ -78,10 +78,10 @@ def test_who_leaves_is_missed_by_nobody(three: Three) -> None:
 
     wait_until(all_there, 30, "all to be members")
     three.worker.leave()
-    wait_until(ended(three.worker), SETTLE_S, "its process to end")
-    wait_until(gone(three.stays, three.worker_name), SETTLE_S, "the worker to be gone")
+    wait_until(ended(three.worker), CONVERGE_S, "its process to end")
+    wait_until(gone(three.stays, three.worker_name), CONVERGE_S, "the worker to be gone")
     three.server.leave()
-    wait_until(ended(three.server), SETTLE_S, "the server's process to end")
-    wait_until(gone(three.stays, three.server_name), SETTLE_S, "the server to be gone")
-    wait_until(lambda: three.stays.leader() or Waiting("none"), SETTLE_S, "a leader of one")
+    wait_until(ended(three.server), CONVERGE_S, "the server's process to end")
+    wait_until(gone(three.stays, three.server_name), CONVERGE_S, "the server to be gone")
+    wait_until(lambda: three.stays.leader() or Waiting("none"), CONVERGE_S, "a leader of one")
     assert three.stays.get("") is not None

@@ -51,7 +51,7 @@ ANSWER: dict[str, Any] = {
 def service(
     text: str, status: int = 200, write: Callable[[Any, bytes], None] | None = None
 ) -> Iterator[MetadataService]:
-    """A client of a server that gives this answer, in its own way if it has one."""
+    """A client of a server that gives this answer, written by `write` if that is given."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -59,7 +59,7 @@ def service(
             self.send_response(status)
             self.send_header("Content-Length", str(len(text.encode())))
             self.end_headers()
-            with contextlib.suppress(OSError):  # who asked has gone away
+            with contextlib.suppress(OSError):  # the client has disconnected
                 (write or (lambda file, data: file.write(data)))(self.wfile, text.encode())
 
         def log_message(self, *_: object) -> None:
@@ -114,7 +114,7 @@ def test_it_is_read(text: str, address: str) -> None:
         pytest.param(" " * (MAX_BYTES + 1), "longer than", id="endless"),
     ],
 )
-def test_what_it_should_not_say_is_told(text: str, says: str) -> None:
+def test_an_invalid_response_is_reported(text: str, says: str) -> None:
     with service(text) as client, pytest.raises(HostError, match=says) as raised:
         client.query()
     assert str(raised.value).startswith("could not ask the metadata service: ")

@@ -1,4 +1,4 @@
-"""What `diagnose` looks with: the real probes beside the tables that stand in for them."""
+"""The probes of `diagnose`: the same tests on the real ones and on the fake."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent.diagnose.facts import Context
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.probes import LocalProbes, patience
+from nodeagent.machine.adapters.probes import LocalProbes, timeout_factor_for_pressure
 from nodeagent.machine.probe_protocol import Probes
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run
@@ -122,7 +122,7 @@ def test_a_socket_that_is_not_there_is_absent(tmp_path: Path) -> None:
 
 @needs_root
 def test_a_route_that_prohibits_is_no_lack_of_rights() -> None:
-    """The guard of the metadata service is one, on a machine that has lost its default route."""
+    """The metadata block is one, on a machine that has lost its default route."""
     with own_network():
         run("ip", "route", "add", "prohibit", "192.0.2.1")
         with pytest.raises(HostError, match="Permission denied"):
@@ -147,10 +147,10 @@ def test_a_link_says_where_it_leads(tmp_path: Path) -> None:
     ids=["idle", "busy", "a-kernel-that-does-not-say"],
 )
 def test_a_busy_machine_is_given_more_time(pressure: str, times: float) -> None:
-    assert patience(pressure) == times
+    assert timeout_factor_for_pressure(pressure) == times
 
 
-def test_a_journal_without_such_a_line_is_told_from_none() -> None:
+def test_a_journal_without_such_a_line_differs_from_no_journal() -> None:
     context = Context(LocalProbes())
     assert context.journal("-k", "-g", "a line that no kernel writes", lines=4) == []
     with pytest.raises(HostError, match="Failed to open"):

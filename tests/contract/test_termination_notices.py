@@ -1,4 +1,4 @@
-"""Notices, from a stand-in for the providers' metadata services."""
+"""Termination notices, from a stand-in for the providers' metadata services."""
 
 from __future__ import annotations
 

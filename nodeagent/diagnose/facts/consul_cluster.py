@@ -1,8 +1,9 @@
-"""Consul's cluster, as the Consul on this node tells it over HTTP and DNS.
+"""Collects facts about the Consul cluster from this node's Consul agent, over HTTP and DNS.
 
-Without a leader Consul holds many calls for 7 s, longer than `diagnose` may take. So there are two
-sources: `consul.agent` asks only what Consul answers by itself, and `consul.led` the rest, once
-there is a leader. `consul.dns` and `consul.ingress` tell whether programs reach this Consul at all.
+Without a leader Consul holds many requests for 7 s, longer than `diagnose` may take. So there are
+two sources: `consul.agent` requests only what the agent answers by itself, and `consul.led` the
+rest, if there is a leader. `consul.dns` and `consul.ingress` show whether programs can reach this
+Consul at all.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from nodeagent.steps.consul import voter_names
 
 HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
 _MAX_TEXT = 160  # characters of an error or of a check's output
-_LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # who listens there gets local calls
+_LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests
 
 
 class Member(TypedDict):
-    """A node, as gossip has it."""
+    """A member of the gossip pool."""
 
     name: str
     address: str
@@ -41,18 +42,20 @@ class Member(TypedDict):
     is_server: bool
     id: str
     version: str
-    expect: str  # how many servers it waits for before the cluster begins
-    is_bootstrap: bool  # it would begin a cluster alone
+    expect: str  # how many servers it waits for before it bootstraps the cluster
+    is_bootstrap: bool  # it would bootstrap a cluster alone
 
 
 class RaftRow(TypedDict):
+    """A server in the Raft configuration."""
+
     id: str
     address: str
     is_voter: bool
 
 
 class OwnConsul(TypedDict, total=False):
-    """What Consul says of itself."""
+    """The local Consul agent's own configuration."""
 
     datacenter: str
     node_name: str
@@ -63,17 +66,17 @@ class OwnConsul(TypedDict, total=False):
 
 
 class ConsulAgent(TypedDict, total=False):
-    """What Consul answers without a leader; None for a question that it has not answered."""
+    """What Consul answers without a leader; None for a request that has failed."""
 
-    http: str  # `ok`, `foreign` (another program), or why nobody answers: `timeout`, `refused`, …
-    listener: Process  # who has the port, where it is not `ok`
+    http: str  # `ok`, `foreign` (another program), or the connection error: `timeout`, `refused`, …
+    listener: Process  # the process that listens on the port, unless `http` is `ok`
     errors: dict[str, str]  # why there is no answer, by the keys below
     self: OwnConsul | None
     members: list[Member] | None
     leader: str
-    peers: list[str] | None  # raft's servers, each ip:port
-    names: dict[str, str]  # of these by address, where there is no leader
-    unit_age_s: float  # likewise: since its unit last began to start or stop, or ended that
+    peers: list[str] | None  # the Raft servers, each ip:port
+    names: dict[str, str]  # of those servers by address, if there is no leader
+    unit_age_s: float  # if there is no leader: since the state of Consul's unit last changed
 
 
 class ServerHealth(TypedDict):
@@ -96,21 +99,22 @@ class ConsulLed(TypedDict, total=False):
     autopilot: Autopilot  # on a server
     services: dict[str, dict[str, str]]  # the agent's own, by id: `status` and `output` of checks
     containers: list[str]  # ids of the containers' services
-    nodes: list[dict[str, str]]  # of the catalogue: `name`, `cluster`, and nodeagent's `version`
+    nodes: list[dict[str, str]]  # of the catalog: `name`, `cluster`, and nodeagent's `version`
 
 
 class Asker:
-    """Consul's HTTP with the tokens of this node's agent.
+    """Reads Consul's API through `Probes.get`, with the ACL tokens of this node's agent.
 
-    It reads the tokens only once it has seen a Consul there: nobody else is shown one.
+    The token file is read only once Consul's root page has been seen. So a user who is not root
+    learns that Consul is down, and is not stopped by the file's permissions first.
     """
 
     def __init__(self, probes: Probes) -> None:
         self._probes = probes
         self._tokens: JsonObject | None = None  # until Consul has been seen
 
-    def _greet(self) -> str:
-        """Return why nothing is to be asked; without its token, Consul would refuse the node."""
+    def _load_tokens(self) -> str:
+        """Read the tokens if Consul is listening, and return ""; otherwise return the error."""
         try:
             page = self._probes.get(f"{HTTP}/").body
         except HostError as error:
@@ -121,69 +125,72 @@ class Asker:
         return ""
 
     def ask(self, path: str, token: str = "token", timeout_s: float = 0.3) -> tuple[Any, str]:
-        """What it answers; else None and why: `timeout`, `refused`, `403 ACL not found`, …."""
-        silence = self._greet() if self._tokens is None else ""
+        """Return the body of `GET /v1/PATH` and "", sending the token of this name.
+
+        On failure, return None and the error: `timeout`, `refused`, `403 ACL not found`, ….
+        """
+        connection_error = self._load_tokens() if self._tokens is None else ""
         if self._tokens is None:
-            return None, silence
+            return None, connection_error
         secret = str(self._tokens.get(token) or "")
         headers = {"X-Consul-Token": secret} if secret else {}
         try:
-            answer = self._probes.get(f"{HTTP}/v1/{path}", headers, timeout_s)
+            response = self._probes.get(f"{HTTP}/v1/{path}", headers, timeout_s)
         except HostError as error:
             return None, error.cause
-        body = answer.body
-        if answer.status == 200:
+        body = response.body
+        if response.status == 200:
             return body, ""
-        if answer.status == 429:  # the autopilot's way to say that something is unhealthy, as text
+        if response.status == 429:  # autopilot reports unhealthy servers so, with JSON as text
             if isinstance(body, str):
                 body = as_json(body)
             return body, ""
         reason = str(body).strip()
-        return None, f"{answer.status} {reason[:_MAX_TEXT]}"
+        return None, f"{response.status} {reason[:_MAX_TEXT]}"
 
 
 # -- consul.agent: what needs no leader
 
 
-def _agent(context: Context) -> ConsulAgent:
-    """Where Consul is silent or has no leader, systemd is asked again, and only now.
+def _read_agent(context: Context) -> ConsulAgent:
+    """If Consul does not respond or has no leader, also read how recently its unit changed.
 
-    A restart may have begun since the source `units` was read, and the unit is active some time
-    before Consul listens.
+    systemd is queried last, because a restart may have begun since the source `units` was read,
+    and the unit is active for some time before Consul listens.
     """
-    agent = _answers(context)
+    agent = _query_agent(context)
     if not agent.get("leader"):
         with contextlib.suppress(HostError, ValueError):
-            question = ("show", "--value", "-p", "StateChangeTimestampMonotonic", paths.CONSUL_UNIT)
-            changed_s = int(context.probes.run("systemctl", *question)) / 1e6
+            show = ("show", "--value", "-p", "StateChangeTimestampMonotonic", paths.CONSUL_UNIT)
+            changed_s = int(context.probes.run("systemctl", *show)) / 1e6
             agent["unit_age_s"] = context.probes.clock()["uptime_s"] - changed_s
     return agent
 
 
-def _answers(context: Context) -> ConsulAgent:
-    silence = _why_no_consul(context)
-    if silence:
-        return silence
-    asker = Asker(context.probes)
+def _query_agent(context: Context) -> ConsulAgent:
+    failure = _connection_failure(context)
+    if failure:
+        return failure
+    reader = Asker(context.probes)
     errors: dict[str, str] = {}
 
-    def ask(name: str, path: str, timeout_s: float = 0.3) -> Any:
-        answer, error = asker.ask(path, "recovery", timeout_s)
+    def get(name: str, path: str, timeout_s: float = 0.3) -> Any:
+        body, error = reader.ask(path, "recovery", timeout_s)
         if error:
             errors[name] = error
-        return answer
+        return body
 
-    own = ask("self", "agent/self")
-    members = ask("members", "agent/members")
-    leader = ask("leader", "status/leader", 0.5)  # a worker asks a server
-    # A worker would ask the same server for its peers.
-    peers = None if errors.get("leader") == "timeout" else ask("peers", "status/peers")
-    own_consul = _own_consul(own) if own else None
+    own = get("self", "agent/self")
+    members = get("members", "agent/members")
+    leader = get("leader", "status/leader", 0.5)  # a worker forwards it to a server
+    # A worker would forward this request to the same server.
+    peers = None if errors.get("leader") == "timeout" else get("peers", "status/peers")
+    own_consul = _parse_agent_self(own) if own else None
     return {
         "http": "ok",
         "errors": errors,
         "self": own_consul,
-        "members": None if members is None else [_member(entry) for entry in members],
+        "members": None if members is None else [_parse_member(entry) for entry in members],
         "leader": leader or "",
         "peers": peers,
         "names": _voter_names(context, own_consul["raft"]) if own_consul and not leader else {},
@@ -191,7 +198,7 @@ def _answers(context: Context) -> ConsulAgent:
 
 
 def _voter_names(context: Context, servers: list[RaftRow]) -> dict[str, str]:
-    """Names of raft's servers by address: gossip may not know all of them any more."""
+    """Return the Raft servers' names by address; gossip may no longer know all of them."""
     with contextlib.suppress(HostError, PermissionError):
         return voter_names.by_address(
             {server["id"]: server["address"] for server in servers},
@@ -202,10 +209,10 @@ def _voter_names(context: Context, servers: list[RaftRow]) -> dict[str, str]:
     return {}
 
 
-def _why_no_consul(context: Context) -> ConsulAgent:
-    """Ask for Consul's first page; return {} if it comes, else what happens and who listens there.
+def _connection_failure(context: Context) -> ConsulAgent:
+    """Request Consul's root page; return {} if it comes, else the error and the listening process.
 
-    What gives no answer is asked twice: a busy machine is no Consul that hangs.
+    A request that times out is repeated, so that a busy machine is not taken for a hung Consul.
     """
     probes = context.probes
     listener: Process = {}
@@ -229,6 +236,7 @@ def _why_no_consul(context: Context) -> ConsulAgent:
 
 
 def _http_listener(context: Context) -> Process:
+    """Return the process that gets local connections to Consul's HTTP port; {} if none does."""
     for listener in context.probes.listeners():
         is_http = listener["protocol"] == "tcp" and listener["port"] == paths.CONSUL_HTTP_PORT
         if is_http and listener["address"] in _LOCAL_ADDRESSES:
@@ -236,15 +244,15 @@ def _http_listener(context: Context) -> Process:
     return {}
 
 
-def _own_consul(answer: JsonObject) -> OwnConsul:
-    config = section(answer, "Config")
-    servers = consul_api.raft_servers(consul_api.raft_stats(answer))
+def _parse_agent_self(agent_self: JsonObject) -> OwnConsul:
+    config = section(agent_self, "Config")
+    servers = consul_api.raft_servers(consul_api.raft_stats(agent_self))
     return {
         "datacenter": config.get("Datacenter", ""),
         "node_name": config.get("NodeName", ""),
         "server": bool(config.get("Server")),
-        "address": section(answer, "Member").get("Addr", ""),
-        "expect": section(answer, "DebugConfig").get("BootstrapExpect", 0),
+        "address": section(agent_self, "Member").get("Addr", ""),
+        "expect": section(agent_self, "DebugConfig").get("BootstrapExpect", 0),
         "raft": [
             RaftRow(id=server.id, address=server.address, is_voter=server.is_voter)
             for server in servers
@@ -252,7 +260,7 @@ def _own_consul(answer: JsonObject) -> OwnConsul:
     }
 
 
-def _member(entry: JsonObject) -> Member:
+def _parse_member(entry: JsonObject) -> Member:
     member = consul_api.member_of(entry)
     tags = section(entry, "Tags")
     return {
@@ -270,36 +278,36 @@ def _member(entry: JsonObject) -> Member:
 # -- consul.led: what a leader answers
 
 
-def _led(context: Context) -> ConsulLed:
-    """Asked without a leader, Consul is silent for 7 s."""
-    asker = Asker(context.probes)
-    leader, _ = asker.ask("status/leader")
+def _read_with_leader(context: Context) -> ConsulLed:
+    """Return nothing without a leader: Consul would hold these requests for 7 s."""
+    reader = Asker(context.probes)
+    leader, _ = reader.ask("status/leader")
     if not leader:
         return {}
-    _, reason = asker.ask("acl/token/self")
+    _, reason = reader.ask("acl/token/self")
     facts: ConsulLed = {"token": reason}
     if reason == "timeout":
         return facts
     if context.spec is not None and context.spec.is_server:
-        health, _ = asker.ask("operator/autopilot/health")
+        health, _ = reader.ask("operator/autopilot/health")
         if isinstance(health, dict):
-            servers = [_server_health(server) for server in health.get("Servers") or ()]
+            servers = [_parse_server_health(server) for server in health.get("Servers") or ()]
             facts["autopilot"] = {"tolerance": health["FailureTolerance"], "servers": servers}
-    services, reason = asker.ask("agent/services")
-    checks, _ = asker.ask("agent/checks")
+    services, reason = reader.ask("agent/services")
+    checks, _ = reader.ask("agent/checks")
     if not reason:
-        facts["services"] = _own_services(services, checks or {})
+        facts["services"] = _own_service_checks(services, checks or {})
         facts["containers"] = [id_ for id_ in services if id_.startswith(CONTAINER_ID_PREFIX)]
-    nodes, _ = asker.ask(f"catalog/service/{NODE_SERVICE}")
+    nodes, _ = reader.ask(f"catalog/service/{NODE_SERVICE}")
     if isinstance(nodes, list):
         own_id = service_id(NODE_SERVICE)  # any worker can register more of this name, anywhere
         own = [node for node in nodes if node["ServiceID"] == own_id]
-        facts["nodes"] = [_node(node) for node in own]
+        facts["nodes"] = [_parse_node(node) for node in own]
     return facts
 
 
-def _own_services(services: JsonObject, checks: JsonObject) -> dict[str, dict[str, str]]:
-    """The services that the agent registered on this node, and how their checks stand."""
+def _own_service_checks(services: JsonObject, checks: JsonObject) -> dict[str, dict[str, str]]:
+    """Return the check of each service that the agent has registered on this node, by its id."""
     checks_by_service = {check["ServiceID"]: check for check in checks.values()}
     states = {}
     for id_ in services:
@@ -314,8 +322,8 @@ def _own_services(services: JsonObject, checks: JsonObject) -> dict[str, dict[st
     return states
 
 
-def _node(entry: JsonObject) -> dict[str, str]:
-    """A node of the catalogue, with what its agent says of it."""
+def _parse_node(entry: JsonObject) -> dict[str, str]:
+    """Return a node of the catalog, with the cluster and version that its agent has registered."""
     meta = section(entry, "ServiceMeta")
     return {
         "name": entry["Node"],
@@ -324,7 +332,7 @@ def _node(entry: JsonObject) -> dict[str, str]:
     }
 
 
-def _server_health(server: JsonObject) -> ServerHealth:
+def _parse_server_health(server: JsonObject) -> ServerHealth:
     return {
         "name": server.get("Name", ""),
         "is_healthy": bool(server.get("Healthy")),
@@ -334,29 +342,30 @@ def _server_health(server: JsonObject) -> ServerHealth:
     }
 
 
-# -- consul.dns and consul.ingress: who is reached at Consul's ports
+# -- consul.dns and consul.ingress: what is reached at Consul's ports
 
 
-def _dns(context: Context) -> dict[str, str]:
-    """The `answer` of Consul's DNS to the `name` of its servers, at the `place` that it has."""
+def _read_dns(context: Context) -> dict[str, str]:
+    """Query Consul's DNS for its servers; return `name`, `answer` and `place` (its ip:port)."""
     config = as_object(context.text(paths.CONSUL_CONFIG))
     address, port = dns_place(config)
     domain = context.spec.domain if context.spec else "consul"
     name = f"consul.service.{domain}."
     answer = context.probes.ask_dns(address, port, name, "SRV")
-    if answer in ("timeout", "SERVFAIL"):  # the server that a worker asked may just have gone
+    if answer in ("timeout", "SERVFAIL"):  # the server that a worker uses may just have failed
         answer = context.probes.ask_dns(address, port, name, "SRV")
     return {"place": f"{address}:{port}", "name": name, "answer": answer}
 
 
-def _ingress(context: Context) -> dict[str, str]:
-    """Ports of Consul's that a service of the Swarm publishes, each with its name.
+def _read_ingress(context: Context) -> dict[str, str]:
+    """Return those of Consul's ports that a Swarm service publishes, each with the service's name.
 
-    The kernel sends calls for them to that service, whoever listens here. Only managers know names.
+    The kernel forwards connections for them to that service, whatever listens here. Only managers
+    know the names.
     """
     try:
         rules = context.probes.run("iptables", "-t", "nat", "-S", "DOCKER-INGRESS")
-    except HostError:  # no such chain, for there is no Swarm
+    except HostError:  # no such chain, because there is no Swarm
         return {}
     published_ports = re.findall(r"--dport (\d+) .*-j DNAT", rules)
     names: dict[str, str] = {}
@@ -379,8 +388,8 @@ def _ingress(context: Context) -> dict[str, str]:
     return names
 
 
-CONSUL_AGENT = Source("consul.agent", _agent)
-CONSUL_LED = Source("consul.led", _led)
-CONSUL_DNS = Source("consul.dns", _dns)
-CONSUL_INGRESS = Source("consul.ingress", _ingress)
+CONSUL_AGENT = Source("consul.agent", _read_agent)
+CONSUL_LED = Source("consul.led", _read_with_leader)
+CONSUL_DNS = Source("consul.dns", _read_dns)
+CONSUL_INGRESS = Source("consul.ingress", _read_ingress)
 SOURCES = (CONSUL_AGENT, CONSUL_LED, CONSUL_DNS, CONSUL_INGRESS)

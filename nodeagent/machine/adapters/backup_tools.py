@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
-import json
 import os
 import signal
 import socket
@@ -23,7 +22,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import backup_file, raft_wal
 from nodeagent.machine.adapters.consul import LocalConsul
-from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, DockerDaemon, swarm_address
+from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, DockerDaemon, listen_address
 from nodeagent.machine.model import JsonObject, Member
 from nodeagent.machine.swarm_store import SwarmStore
 
@@ -36,11 +35,11 @@ LAST_OUTPUT_BYTES = 300  # of the output of an owner's command that fails
 class _Consul(LocalConsul):
     def snapshot(self) -> bytes:
         with self._call("take a snapshot of", timeout_s=SNAPSHOT_S) as client:
-            return client.transfer("GET", "snapshot", None)
+            return bytes(client.snapshot.save())
 
     def restore(self, snapshot: bytes) -> None:
         with self._call("restore the snapshot of", timeout_s=SNAPSHOT_S) as client:
-            client.transfer("PUT", "snapshot", snapshot)
+            client.snapshot.restore(snapshot)
 
     def enter(self, member: Member) -> None:
         """As consul agent/consul/leader.go, `handleAliveMember`."""
@@ -49,31 +48,35 @@ class _Consul(LocalConsul):
         service = {"ID": "consul", "Service": "consul", "Port": paths.CONSUL_RPC_PORT}
         with self._call(f"register {member.name} in") as client:
             body = {**node, "Check": check, "Service": service if member.server else None}
-            client.put("catalog/register", body)
+            # py-consul's `catalog.register` cannot send the node's id.
+            client.put_json("catalog/register", body)
 
 
 class _Engine(DockerDaemon):
     def contents(self) -> JsonObject:
         with self._call("list what is in the Swarm of", JOIN_TIMEOUT_S) as client:
-            contents = {kind: client.get(f"{kind}s") for kind in ("service", "secret", "config")}
-            contents["network"] = client.get("networks", filters=json.dumps({"scope": ["swarm"]}))
-            contents["swarm"] = client.get("swarm")
-            return contents
+            return {
+                "service": client.services(),
+                "secret": client.secrets(),
+                "config": client.configs(),
+                "network": client.networks(filters={"scope": ["swarm"]}),
+                "swarm": client.inspect_swarm(),
+            }
 
     def create(self, kind: str, definition: JsonObject, account: str) -> str:
         """Use the Engine's own API: by an older one, it drops the fields that this lacks."""
-        with self._call(f"create the {kind} {definition['Name']} on") as client:
-            client.ping()
-            path = f"/v{client.own_api}/{kind}s/create"
-            with client.stream("POST", path, {}, definition, account) as answer:
-                created = json.load(answer)
+        headers = {"X-Registry-Auth": account} if account else {}
+        with self._call(f"create the {kind} {definition['Name']} on", newest_api=True) as client:
+            # The SDK's `create_service` and the like send only the fields that they know.
+            created = client.post_json(f"{kind}s/create", definition, headers).json()
             return str(created.get("ID") or created["Id"])
 
     def begin(self, swarm_spec: JsonObject, address: str) -> None:
         # With the settings as they were: those that are left out would turn autolock off.
-        body = {**swarm_address(address), "ForceNewCluster": True, "Spec": swarm_spec}
         with self._call("start the restored Swarm on", SNAPSHOT_S) as client:
-            client.post("swarm/init", body)
+            client.init_swarm(
+                address, listen_address(address), force_new_cluster=True, swarm_spec=swarm_spec
+            )
 
 
 @contextlib.contextmanager

@@ -1,15 +1,15 @@
-"""The adapter for classic Swarm's managers, which take the Docker API on a port of their own.
+"""Queries the managers of a classic Swarm, which serve the Docker API on a port of their own.
 
-A manager asks for mutual TLS. This node shows the certificate of its Engine's port
-(`steps/classic/engine_port.py`), and checks the manager's address against the manager's certificate.
+A manager requires mutual TLS. This node presents the certificate of its Engine's port
+(`steps/classic/engine_port.py`), and checks the manager's address against its certificate.
 """
 
 from __future__ import annotations
 
-import contextlib
 import http.client
+import ssl
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nodeagent import paths
 from nodeagent.errors import HostError
@@ -17,24 +17,9 @@ from nodeagent.machine import json_text
 from nodeagent.machine.adapters import classic_gossip
 from nodeagent.machine.model import ManagerInfo
 
-if TYPE_CHECKING:
-    import ssl
-
 TIMEOUT_S = 5
-MAX_BYTES = 1 << 23  # of an answer; about 8,000 nodes
-STATUS = "  └ Status"  # docker/swarm cluster/swarm/cluster.go, Info
-
-
-class _TlsConnection(http.client.HTTPConnection):
-    """What `http.client` itself lacks in an agent; see openssl.py."""
-
-    def __init__(self, address: str, port: int, context: ssl.SSLContext) -> None:
-        super().__init__(address, port, timeout=TIMEOUT_S)
-        self._context = context
-
-    def connect(self) -> None:
-        super().connect()
-        self.sock = self._context.wrap_socket(self.sock, server_hostname=self.host)
+MAX_BYTES = 1 << 23  # of a response; about 8,000 nodes
+NODE_STATUS_LABEL = "  └ Status"  # docker/swarm cluster/swarm/cluster.go, Info
 
 
 class SwarmManager:
@@ -45,14 +30,14 @@ class SwarmManager:
         self._certificate = tls / paths.ENGINE_CERTIFICATE.name
 
     def info(self, address: str) -> ManagerInfo | None:
-        """Return what a manager says of itself; None where nothing listens.
+        """Return a manager's role and its list of nodes; None if nothing listens.
 
-        Raises HostError when it listens and gives no answer of use, also when TLS fails.
+        Raises HostError if it listens and gives no usable response, also if TLS fails.
         """
         manager = f"{address}:{paths.CLASSIC_MANAGER_PORT}"
+        self._check_own_certificate(manager)
         try:
-            answer = self._get_info(address)
-            return _parse_info(answer, manager)
+            return _parse_info(self._get_info(manager), manager)
         except ConnectionRefusedError:
             return None
         except (OSError, http.client.HTTPException, ValueError, TypeError, KeyError) as error:
@@ -61,42 +46,46 @@ class SwarmManager:
     def introduce(self, some: str, other: str) -> None:
         classic_gossip.introduce(some, other)
 
-    def _get_info(self, address: str) -> Any:
-        tls_context = self._tls_context(address)
-        connection = _TlsConnection(address, paths.CLASSIC_MANAGER_PORT, tls_context)
-        with contextlib.closing(connection):
-            connection.request("GET", "/info")
-            response = connection.getresponse()
-            body = response.read(MAX_BYTES)
-        if response.status != http.client.OK:
-            raise ValueError(f"status {response.status}")
+    def _get_info(self, manager: str) -> Any:
+        """Return `GET /info` of the manager at this `ip:port`.
+
+        The SDK's `info` would read a response of any size from another machine, so the request is
+        sent on the session that the SDK's client is built on.
+        """
+        from nodeagent.machine.adapters.http_session import DirectSession
+
+        with DirectSession() as session:  # a new one each time, because certificates are renewed
+            session.verify = str(self._authorities)
+            session.cert = str(self._certificate)
+            response, body = session.get_limited(
+                f"https://{manager}/info", timeout_s=TIMEOUT_S, max_bytes=MAX_BYTES
+            )
+        if response.status_code != http.client.OK:
+            raise ValueError(f"status {response.status_code}")
         return json_text.parse(body)
 
-    def _tls_context(self, address: str) -> ssl.SSLContext:
-        """Read the certificates each time, because they are renewed."""
-        import ssl  # large, and only for nodes of a classic Swarm
-
+    def _check_own_certificate(self, manager: str) -> None:
+        """Raise HostError if this node's certificate or its CAs cannot be loaded."""
         try:
             context = ssl.create_default_context(cafile=str(self._authorities))
             context.load_cert_chain(self._certificate)
         except OSError as error:
-            manager = f"the Swarm manager {address}:{paths.CLASSIC_MANAGER_PORT}"
-            raise HostError("ask", manager, f"no certificate: {error}") from error
-        return context
+            cause = f"no certificate: {error}"
+            raise HostError("ask", f"the Swarm manager {manager}", cause) from error
 
 
-def _parse_info(answer: Any, manager: str) -> ManagerInfo:
-    """Read the table `SystemStatus`, which Swarm means for people.
+def _parse_info(info: Any, manager: str) -> ManagerInfo:
+    """Parse `SystemStatus`, the table that `docker info` prints.
 
-    Its rows are pairs. The first ones are about the manager itself, such as `Role`. Then comes a
-    row for each node, ` NAME` and its ip:port, followed by rows about that node, such as STATUS.
+    Its rows are pairs. The first ones describe the manager itself, such as `Role`. Then each node
+    has a row with ` NAME` and its ip:port, followed by rows about it, such as NODE_STATUS_LABEL.
     """
-    rows = [(str(name), str(value)) for name, value in answer["SystemStatus"]]
+    rows = [(str(name), str(value)) for name, value in info["SystemStatus"]]
     about_manager = dict(rows)
     nodes: dict[str, str] = {}
     node = ""
     for name, value in rows:
-        if name == STATUS:
+        if name == NODE_STATUS_LABEL:
             nodes[node] = value
         elif name.startswith(" ") and not name.startswith("  "):
             node = value

@@ -1,7 +1,8 @@
-"""How a service of this node is registered in Consul, and how it is read back.
+"""Converts this node's services to Consul's registrations, and parses Consul's lists of services.
 
-The services step compares what is registered with what should be, check included. Consul does not
-tell how a check was defined, so its definition stands in the service's meta, under DEFINITION.
+The services step compares the registered services with the desired ones, including their checks.
+Consul does not return how a check was defined, so the definition is stored in the service's meta,
+under CHECK_META_KEY.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from nodeagent.machine.model import (
 DEFINITION = "nodeagent-check"
 
 
-def registration(service: Service) -> JsonObject:
-    """Return the body of `PUT /v1/agent/service/register` for a service and its check.
+def register_arguments(service: Service) -> JsonObject:
+    """Return the arguments of py-consul's `agent.service.register` for a service and its check.
 
-    The check passes to begin with: the step registers a service once its port is in use.
+    The check starts as passing, because the step registers a service once its port is in use.
     """
     if service.tcp:
         definition = f"tcp {service.tcp}"
@@ -34,20 +35,20 @@ def registration(service: Service) -> JsonObject:
         definition = f"ttl {service.ttl_s}"
         check = {"TTL": f"{service.ttl_s}s"}
     return {
-        "Name": service.name,
-        "ID": service.id,
-        "Port": service.port,
-        "Tags": list(service.tags),
-        "Meta": {**service.meta, DEFINITION: definition},
-        "Checks": [{"Status": "passing", **check}],
+        "name": service.name,
+        "service_id": service.id,
+        "port": service.port,
+        "tags": list(service.tags),
+        "meta": {**service.meta, DEFINITION: definition},
+        "check": {"Status": "passing", **check},
     }
 
 
-def service_of(entry: JsonObject) -> Service:
-    """Read one entry of `GET /v1/agent/services`.
+def parse_service(entry: JsonObject) -> Service:
+    """Parse one entry of `GET /v1/agent/services`.
 
-    Its meta may hold anything, for the root of any worker can register what it likes: a definition
-    that cannot be read is none.
+    Its meta may contain anything, because root on any worker can register services. An invalid
+    check definition counts as no check.
     """
     meta = dict(section(entry, "Meta"))
     kind, _, value = meta.pop(DEFINITION, "").partition(" ")
@@ -63,15 +64,15 @@ def service_of(entry: JsonObject) -> Service:
 
 
 def services_by_node(entries: Iterable[JsonObject], name: str) -> dict[str, Service]:
-    """Read `GET /v1/catalog/service/NAME`, where the same fields have other names.
+    """Parse `GET /v1/catalog/service/NAME`, where the same fields have other names.
 
-    Of each node only the service counts that its own agent registers: others can have more of the
-    same name there, under other ids.
+    Only the service that a node's own nodeagent registers is returned. Others can register more of
+    the same name on that node, under other ids.
     """
     services = {}
     for entry in entries:
         if entry["ServiceID"] == service_id(name):
-            services[entry["Node"]] = service_of(
+            services[entry["Node"]] = parse_service(
                 {
                     "Service": entry["ServiceName"],
                     "Port": entry["ServicePort"],
@@ -82,8 +83,8 @@ def services_by_node(entries: Iterable[JsonObject], name: str) -> dict[str, Serv
     return services
 
 
-def nodes_with(instances: Iterable[JsonObject], name: str) -> frozenset[str]:
-    """Return whose own service of this name is in an answer of `GET /v1/health/service/NAME`."""
+def nodes_with_service(instances: Iterable[JsonObject], name: str) -> frozenset[str]:
+    """Return the nodes whose own service of this name is in `GET /v1/health/service/NAME`."""
     nodes = set()
     for instance in instances:
         if instance["Service"]["ID"] == service_id(name):
@@ -92,7 +93,7 @@ def nodes_with(instances: Iterable[JsonObject], name: str) -> frozenset[str]:
 
 
 def registered_containers(entries: JsonObject, checks: JsonObject) -> dict[str, Registered]:
-    """Read the containers' services in `GET /v1/agent/services` and `GET /v1/agent/checks`."""
+    """Parse the containers' services in `GET /v1/agent/services` and `GET /v1/agent/checks`."""
     critical = {check["ServiceID"] for check in checks.values() if check["Status"] == "critical"}
     services = {}
     for id_, entry in entries.items():

@@ -1,7 +1,7 @@
-"""The Docker Engine's program, asked without touching the daemon.
+"""Inspects the dockerd executable and has it validate options, without touching the running daemon.
 
-It implements `EngineProgram` of `machine.engines`. What holds for the program, whoever asks it, is
-in `machine.engine_program`.
+It implements `EngineProgram` of machine/docker_protocols.py. The facts about dockerd that other
+code needs, too, are in machine/dockerd_flags.py.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NOT_ROOT = "needs to be started with root"  # moby cmd/dockerd/daemon.go, after 
 
 @dataclass(frozen=True)
 class _Program:
-    """The installed program. It is another one when any of these differs."""
+    """The installed executable. If any field differs, it has been replaced."""
 
     path: Path
     mtime_ns: int
@@ -36,64 +36,64 @@ class _Program:
 
 
 @dataclass(frozen=True)
-class _Known:
-    """What one program has answered. It does not change, and each question takes a while."""
+class _ProgramFacts:
+    """What is known of one executable. It does not change, and is slow to find out."""
 
     program: _Program
     version: str
-    has_consul: bool | None = None  # None: not looked for yet
+    has_consul: bool | None = None  # None: not searched for yet
 
 
 class Dockerd:
     """The program behind docker.service."""
 
-    def __init__(self, places: Sequence[Path] = dockerd_flags.PROGRAMS) -> None:
-        self._places = places
-        self._known: _Known | None = None
+    def __init__(self, candidates: Sequence[Path] = dockerd_flags.PROGRAMS) -> None:
+        self._candidates = candidates
+        self._facts: _ProgramFacts | None = None
 
-    def _program(self) -> _Program | None:
-        """Return the first program that is there."""
-        for path in self._places:
+    def _find_program(self) -> _Program | None:
+        """Return the first candidate that exists."""
+        for path in self._candidates:
             with contextlib.suppress(OSError):
                 stat = path.stat()
                 return _Program(path, stat.st_mtime_ns, stat.st_size, stat.st_ino)
         return None
 
-    def _ask_version(self) -> _Known | None:
+    def _load_facts(self) -> _ProgramFacts | None:
         """Return what is known of the installed program, its version at least."""
-        program = self._program()
+        program = self._find_program()
         if program is None:
             return None
-        if self._known is None or self._known.program != program:
+        if self._facts is None or self._facts.program != program:
             output = version_output(str(program.path))
-            self._known = _Known(program, dockerd_flags.version_printed(output))
-        return self._known
+            self._facts = _ProgramFacts(program, dockerd_flags.version_printed(output))
+        return self._facts
 
     def version(self) -> str:
-        known = self._ask_version()
-        return known.version if known else ""
+        facts = self._load_facts()
+        return facts.version if facts else ""
 
     def has_consul(self) -> bool:
-        """The program does not tell, so it is searched for the name of the package that does it.
+        """dockerd does not report it, so it is searched for the name of the Go package.
 
         Debian's later builds of 20.10 leave that out (debian/patches/avoid-consul).
         """
-        known = self._ask_version()
-        if known is None:
+        facts = self._load_facts()
+        if facts is None:
             return False
-        if known.has_consul is None:
-            has_consul = _contains(known.program.path, b"libkv/store/consul")
-            known = replace(known, has_consul=has_consul)
-            self._known = known
-        return bool(known.has_consul)
+        if facts.has_consul is None:
+            has_consul = _contains(facts.program.path, b"libkv/store/consul")
+            facts = replace(facts, has_consul=has_consul)
+            self._facts = facts
+        return bool(facts.has_consul)
 
     def refusal(self, options: Path, command: tuple[Word, ...]) -> str:
-        """Have the program check the file, or start it without the rights to do any harm.
+        """Have the program check the file, or start it without the privileges to do any harm.
 
-        An Engine before 23.0 cannot check a file alone. It is started as a user who is not root: it
-        checks its options, and then refuses to go on before it has touched anything.
+        An Engine before 23.0 has no --validate. It is started as a user who is not root: it
+        checks its options, and then refuses to continue before it has touched anything.
         """
-        program = self._program()
+        program = self._find_program()
         if program is None:
             return "there is no dockerd"
         if dockerd_flags.version_of(self.version()) < dockerd_flags.VALIDATE_SINCE:
@@ -102,13 +102,13 @@ class Dockerd:
         try:
             run(*dockerd_flags.validation(program.path, command, options))
         except HostError as error:
-            if error.__cause__:  # it could not be asked, or did not answer in time
+            if error.__cause__:  # it could not be run, or has timed out
                 raise
-            return _reason(str(error.cause), options)
+            return _strip_error(str(error.cause), options)
         return ""
 
     def networks(self, data_root: str) -> tuple[str, ...]:
-        """Find them by a pattern, without the store's format (bolt).
+        """Search the network database for a pattern, without parsing its format (BoltDB).
 
         So names of networks that are gone may be among them, which does no harm here.
         """
@@ -118,7 +118,7 @@ class Dockerd:
             return ()
         except OSError as error:
             raise HostError("read the networks of", "the Docker Engine", error) from error
-        # One network as the Engine keeps it (moby libnetwork/network.go, `MarshalJSON`).
+        # One network as the Engine stores it (moby libnetwork/network.go, `MarshalJSON`).
         encoded_names = re.findall(rb'"name":"([^"]*)","networkType":"', contents)
         names = {name.decode("utf-8", "replace") for name in encoded_names}
         return tuple(sorted(names))
@@ -137,10 +137,10 @@ def _contains(program: Path, text: bytes) -> bool:
 
 
 def _start_as_nobody(program: Path, flags: Sequence[str], options: Path) -> str:
-    """Return what the program says against its options when it is started without any rights."""
-    copy = options.with_suffix(".shown")  # `options` are for root alone
+    """Start dockerd as an unprivileged user; return why it refuses its options, or ""."""
+    copy = options.with_suffix(".shown")  # only root can read `options`
     try:
-        copy.unlink(missing_ok=True)  # of a run that was killed
+        copy.unlink(missing_ok=True)  # left by a run that was killed
         descriptor = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
         with open(descriptor, "wb") as file:
             file.write(options.read_bytes())
@@ -168,10 +168,10 @@ def _start_as_nobody(program: Path, flags: Sequence[str], options: Path) -> str:
         return ""
     reasons = [line for line in lines if not line.startswith("See 'dockerd --help'")]
     last_line = (reasons or lines)[-1]
-    return _reason(last_line, copy)
+    return _strip_error(last_line, copy)
 
 
-def _reason(line: str, options: Path) -> str:
-    """Return the Engine's words without what leads up to them, and without the file's name."""
+def _strip_error(line: str, options: Path) -> str:
+    """Return dockerd's error message without its standard prefix and the file's path."""
     line = re.sub(r"^(unable to configure the Docker daemon with file \S+: )", "", line)
     return line.replace(str(options), "the file").strip()

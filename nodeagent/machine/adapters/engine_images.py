@@ -1,7 +1,8 @@
-"""The images of the user's Engine, by the Engine API and by the times of its files.
+"""Lists and removes the images of the user's Engine, with the Docker SDK.
 
-An Engine keeps images in a store of its own, or has containerd keep them. The two tell different
-things of the same image, and this module makes them alike.
+An Engine keeps images in a store of its own, or in containerd's. The two describe the same image
+differently, and this module hides the differences. The list is cached until the modification time
+of one of the store's files changes.
 """
 
 from __future__ import annotations
@@ -14,28 +15,31 @@ import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from nodeagent.errors import HostError, NoAnswer
-from nodeagent.machine.adapters.engine import CLIENT_ERRORS, WRONG_SHAPE
-from nodeagent.machine.adapters.engine_client import EngineClient, EngineRefusedError
+from nodeagent.machine.adapters.engine_socket import EngineSocket
+from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS, SHAPE_ERRORS, ApiError
 from nodeagent.machine.consul_api import section
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import JsonObject
 
+if TYPE_CHECKING:
+    from nodeagent.machine.adapters.docker_sdk import EngineClient
+
 log = logging.getLogger(__name__)
 
-TIMEOUT_S = 30  # for all calls of one method together
-QUIET_S = 10.0  # the Engine lists a container only some time after it has made its directory
-REFUSED_S = 600.0  # after which an image that the Engine would not remove is tried again
+TIMEOUT_S = 30  # for all requests of one method together
+QUIET_S = 10.0  # the Engine lists a container only some time after it has created its directory
+REMOVAL_RETRY_S = 600.0  # for an image that the Engine has refused to remove
 TASK_LABEL = "com.docker.swarm.task.id"
 
 _NO_SPACE = "no space left on device"
 _PID_FILE = "run/docker.pid"
-# There while dockerd runs a containerd itself: as its child, or in its own process with the feature
+# Exists while dockerd runs its own containerd: as a child, or in its own process with the feature
 # `embedded-containerd` (docs.docker.com/engine/daemon/embedded-containerd).
 _OWN_CONTAINERD = "run/docker/containerd/containerd.sock"
-_SNAPSHOTTER = ["driver-type", "io.containerd.snapshotter.v1"]  # a row of `DriverStatus`
+_SNAPSHOTTER = ["driver-type", "io.containerd.snapshotter.v1"]  # an entry of `DriverStatus`
 
 
 @dataclass(frozen=True)
@@ -43,32 +47,34 @@ class _Layout:
     """Where a running Engine has its images."""
 
     directory: Path
-    signs: tuple[Path, ...]  # one of them changes whenever an image, a tag or a container does
+    watched_paths: tuple[Path, ...]  # one is modified when an image, tag or container changes
     is_containerd: bool
 
 
 class DockerImages:
-    """Fulfils `EngineImages`. `root` is where the daemon's own `/` is from here."""
+    """Implements `EngineImages`. `root` is the path of the daemon's `/`, as we see it."""
 
     def __init__(self, *, socket: Path, root: Path = Path("/")) -> None:
         self._root = root
-        self._client = EngineClient(socket, TIMEOUT_S)
+        self._socket = EngineSocket(socket)
         self._deadline = 0.0  # by the monotonic clock
-        self._layout: tuple[object, _Layout] | None = None  # and of which run of the Engine
-        self._listing: tuple[object, tuple[StoredImage, ...]] | None = None  # and its signs
+        self._layout: tuple[object, _Layout] | None = None  # after its cache key
+        self._listing: tuple[object, tuple[StoredImage, ...]] | None = None  # likewise
         self._is_pulled: dict[str, bool] = {}  # by the image's id
-        self._refused_at: dict[str, float] = {}  # by the image's id, and the monotonic clock
+        self._refused_at: dict[str, float] = {}  # monotonic time, by the image's id
 
-    def store(self, containerd_root: Path, judged: Collection[str]) -> ImageStore:
-        with self._calls("list the images of"):
-            layout = self._present_layout(containerd_root)
-            images = self._present_images(layout, judged)
+    def store(self, containerd_root: Path, known_ids: Collection[str]) -> ImageStore:
+        with self._with_deadline("list the images of"):
+            layout = self._current_layout(containerd_root)
+            images = self._current_images(layout, known_ids)
         try:
             disk = os.statvfs(layout.directory)
         except OSError as error:
             raise HostError("look at", layout.directory, error) from error
         now = time.monotonic()
-        self._refused_at = {id_: at for id_, at in self._refused_at.items() if now < at + REFUSED_S}
+        self._refused_at = {
+            id_: at for id_, at in self._refused_at.items() if now < at + REMOVAL_RETRY_S
+        }
         return ImageStore(
             directory=layout.directory,
             size_bytes=disk.f_blocks * disk.f_frsize,
@@ -80,17 +86,18 @@ class DockerImages:
         )
 
     def remove(self, image: StoredImage) -> None:
-        """By its id the Engine removes only an image with one name, so the others go first."""
+        """Remove all names but one first: the Engine removes an image by id only if it has one."""
         self._listing = None
-        with self._calls(f"remove the image {image.name} from"):
+        with self._with_deadline(f"remove the image {image.name} from"):
             try:
-                tags, digests = _names(self._get(f"images/{image.id}/json"))
+                with self._client() as client:
+                    tags, digests = _tags_and_digests(client.inspect_image(image.id))
                 if tags != image.tags:
                     return
-                for name in _separate_names(tags, digests)[1:]:
-                    self._delete(name)
-                self._delete(image.id)
-            except EngineRefusedError as error:
+                for name in _names_to_remove(tags, digests)[1:]:
+                    self._remove_name(name)
+                self._remove_name(image.id)
+            except ApiError as error:
                 if _NO_SPACE in str(error):
                     raise  # the Engine has dropped the name, and the next try needs no space
                 if error.status != http.client.NOT_FOUND:
@@ -98,44 +105,49 @@ class DockerImages:
                     self._refused_at[image.id] = time.monotonic()
 
     @contextlib.contextmanager
-    def _calls(self, operation: str) -> Iterator[None]:
-        """Give the calls within TIMEOUT_S together, and turn their errors into HostError."""
+    def _with_deadline(self, operation: str) -> Iterator[None]:
+        """Limit the requests in the block to TIMEOUT_S in total, and convert their errors."""
         self._deadline = time.monotonic() + TIMEOUT_S
         try:
             yield
         except TimeoutError as error:
             raise NoAnswer(operation, "the Docker Engine", TIMEOUT_S) from error
-        except (*CLIENT_ERRORS, *WRONG_SHAPE) as error:
-            self._client.api = ""  # the next daemon may be an older one
+        except (*REQUEST_ERRORS, *SHAPE_ERRORS) as error:
             raise HostError(operation, "the Docker Engine", error) from error
 
-    def _client_in_time(self) -> EngineClient:
-        left_s = self._deadline - time.monotonic()
-        if left_s <= 0:
+    def _remaining_s(self) -> float:
+        """Return the time until the deadline; raises TimeoutError if it has passed."""
+        remaining_s = self._deadline - time.monotonic()
+        if remaining_s <= 0:
             raise TimeoutError
-        self._client.timeout_s = left_s
-        return self._client
+        return remaining_s
 
-    def _get(self, path: str, **parameters: object) -> Any:
-        return self._client_in_time().get(path, **parameters)
+    def _client(
+        self, *, newest_api: bool = False
+    ) -> contextlib.AbstractContextManager[EngineClient]:
+        """Return an SDK client for one request, which has to end before the deadline."""
+        return self._socket.client(self._remaining_s(), newest_api=newest_api)
 
-    def _delete(self, name: str) -> None:
+    def _remove_name(self, name: str) -> None:
         try:
-            self._client_in_time().delete(f"images/{name}", noprune=1)
-        except EngineRefusedError as error:
-            if error.status != http.client.NOT_FOUND:  # one name can take another with it
+            with self._client() as client:
+                client.remove_image(name, noprune=True)
+        except ApiError as error:
+            if error.status != http.client.NOT_FOUND:  # removing one name can remove another
                 raise
 
-    def _present_layout(self, containerd_root: Path) -> _Layout:
-        """Ask once for each run of the Engine."""
-        run = (_changed_at(self._root / _PID_FILE), containerd_root)
-        if self._layout is None or self._layout[0] != run:
-            self._client_in_time().ping()
-            self._layout = (run, self._layout_of(self._get("info"), containerd_root))
+    def _current_layout(self, containerd_root: Path) -> _Layout:
+        """Return the layout; the Engine is queried only once after each of its starts."""
+        cache_key = (_mtime(self._root / _PID_FILE), containerd_root)
+        if self._layout is None or self._layout[0] != cache_key:
+            self._socket.ping(self._remaining_s())
+            with self._client() as client:
+                info = client.info()
+            self._layout = (cache_key, self._find_layout(info, containerd_root))
             self._listing = None
         return self._layout[1]
 
-    def _layout_of(self, info: JsonObject, containerd_root: Path) -> _Layout:
+    def _find_layout(self, info: JsonObject, containerd_root: Path) -> _Layout:
         data_root = self._root / info["DockerRootDir"].lstrip("/")
         containers = data_root / "containers"
         if _SNAPSHOTTER not in (info.get("DriverStatus") or ()):
@@ -147,20 +159,24 @@ class DockerImages:
         database = directory / "io.containerd.metadata.v1.bolt/meta.db"
         return _Layout(directory, (containers, database), is_containerd=True)
 
-    def _present_images(self, layout: _Layout, judged: Collection[str]) -> tuple[StoredImage, ...]:
-        """Return the last listing if the signs are as they were before it, or else a new one."""
-        signs = tuple(map(_changed_at, layout.signs))
-        if self._listing is not None and self._listing[0] == signs:
+    def _current_images(
+        self, layout: _Layout, known_ids: Collection[str]
+    ) -> tuple[StoredImage, ...]:
+        """Return the cached list if no watched path has been modified, or else a new one."""
+        mtimes = tuple(map(_mtime, layout.watched_paths))
+        if self._listing is not None and self._listing[0] == mtimes:
             return self._listing[1]
-        is_quiet = abs(time.time() - max(signs)) > QUIET_S
-        images = self._list(layout, judged)
-        self._listing = (signs, images) if is_quiet else None
+        is_quiet = abs(time.time() - max(mtimes)) > QUIET_S
+        images = self._list_images(layout, known_ids)
+        self._listing = (mtimes, images) if is_quiet else None
         return images
 
-    def _list(self, layout: _Layout, judged: Collection[str]) -> tuple[StoredImage, ...]:
-        """List the images before the containers: what uses an image comes after it."""
-        entries = self._get("images/json", all=1)
-        containers = self._get("containers/json", all=1)
+    def _list_images(self, layout: _Layout, known_ids: Collection[str]) -> tuple[StoredImage, ...]:
+        """List the images first, so that no container that uses one of them is missed."""
+        with self._client() as client:
+            entries = client.images(all=True)
+        with self._client() as client:
+            containers = client.containers(all=True)
         held = {container["ImageID"] for container in containers}
         held |= {entry.get("ParentId") for entry in entries}
         task_names: dict[str, set[str]] = {}
@@ -172,14 +188,14 @@ class DockerImages:
         images = []
         for entry in entries:
             id_ = entry["Id"]
-            tags, digests = _names(entry)
-            can_tell = bool(tags or digests) or layout.is_containerd
-            if can_tell and id_ not in judged and id_ not in self._is_pulled:
-                # Once for each image, so after a time-out the next call goes on with the rest.
-                with contextlib.suppress(EngineRefusedError):
-                    details = self._get(f"/images/{id_}/json")  # by the newest API, for `Identity`
+            tags, digests = _tags_and_digests(entry)
+            shows_origin = bool(tags or digests) or layout.is_containerd
+            if shows_origin and id_ not in known_ids and id_ not in self._is_pulled:
+                # Once for each image, so after a timeout the next call continues with the rest.
+                with contextlib.suppress(ApiError), self._client(newest_api=True) as client:
+                    details = client.inspect_image(id_)  # only new API versions have `Identity`
                     self._is_pulled[id_] = is_pulled(details, is_containerd=layout.is_containerd)
-                    tags, _ = _names(details)  # a pull sets the tag after the digest
+                    tags, _ = _tags_and_digests(details)  # a pull sets the tag after the digest
             image = StoredImage(
                 id=id_,
                 tags=tags,
@@ -198,7 +214,7 @@ def is_pulled(details: JsonObject, *, is_containerd: bool) -> bool:
     """Whether `GET /images/ID/json` shows that an image came from a registry.
 
     In the Engine's own store only such an image has a digest, and only a build, an import or a tag
-    by hand sets `LastTagTime`. In containerd's every image has both. There `Identity` tells it
+    by hand sets `LastTagTime`. In containerd's every image has both. There `Identity` shows it
     since API 1.53; before that, only a name with a digest in it does.
     """
     if not is_containerd:
@@ -207,11 +223,11 @@ def is_pulled(details: JsonObject, *, is_containerd: bool) -> bool:
     identity = section(details, "Identity")
     if identity.get("Build"):
         return False
-    tags, digests = _names(details)
+    tags, digests = _tags_and_digests(details)
     return bool(identity.get("Pull")) or bool(digests and not tags)
 
 
-def _names(entry: JsonObject) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _tags_and_digests(entry: JsonObject) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return an image's tags, and its names with a digest.
 
     containerd's store has `REPOSITORY:TAG@DIGEST` among the tags, and older Engines `<none>`.
@@ -222,15 +238,15 @@ def _names(entry: JsonObject) -> tuple[tuple[str, ...], tuple[str, ...]]:
     return tags, tuple(name for name in real_names if "@" in name)
 
 
-def _separate_names(tags: Sequence[str], digests: Sequence[str]) -> list[str]:
+def _names_to_remove(tags: Sequence[str], digests: Sequence[str]) -> list[str]:
     """Return the names that have to be removed one by one: a digest goes with its last tag."""
     tagged_repositories = {tag.rpartition(":")[0] for tag in tags}
     others = [name for name in digests if name.partition("@")[0] not in tagged_repositories]
     return [*tags, *others]
 
 
-def _changed_at(path: Path) -> float:
-    """Return when a file or directory was last changed, in s since 1970; 0 if it is not there."""
+def _mtime(path: Path) -> float:
+    """Return the modification time of a file or directory; 0 if it does not exist."""
     try:
         return path.stat().st_mtime
     except OSError:

@@ -1,7 +1,7 @@
-"""From the JSON of the Engine API to the records of `machine.model`.
+"""Parses responses of the Engine API into the dataclasses of `machine.model`.
 
-Where the Engine leaves a field out, it means the empty value: workers and Engines outside any Swarm
-do so with most of them.
+A field that the Engine leaves out has its empty value. Workers, and Engines that are in no Swarm,
+leave out most fields.
 """
 
 from __future__ import annotations
@@ -11,37 +11,39 @@ from pathlib import Path
 
 from nodeagent.machine.model import JsonObject, SwarmInfo, SwarmNode, short_name
 
-_ORGANIZATION = b"\x06\x03\x55\x04\x0a"  # O in a name, 2.5.4.10, as X.509 writes it (DER)
+_ORGANIZATION_OID = b"\x06\x03\x55\x04\x0a"  # the OID of O in an X.509 name, 2.5.4.10, in DER
 
 
-def _text(answer: JsonObject, key: str) -> str:
-    return str(answer.get(key) or "")
+def _text_field(response: JsonObject, key: str) -> str:
+    return str(response.get(key) or "")
 
 
-def swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
-    """Return how GET /info describes the Engine's Swarm; `root` is where its `/` is from here."""
+def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
+    """Return the Swarm's state in `GET /info`; `root` is the path of the Engine's `/`."""
     swarm = info.get("Swarm") or {}
     cluster = swarm.get("Cluster") or {}
     spec = cluster.get("Spec") or {}
-    state = _text(swarm, "LocalNodeState") or "inactive"
-    cluster_id = _text(cluster, "ID")
+    state = _text_field(swarm, "LocalNodeState") or "inactive"
+    cluster_id = _text_field(cluster, "ID")
     if not cluster_id and state != "inactive":
-        data_root = _text(info, "DockerRootDir").lstrip("/")
-        cluster_id = _cluster_of_certificate(root / data_root)
+        data_root = _text_field(info, "DockerRootDir").lstrip("/")
+        cluster_id = _cluster_id_in_certificate(root / data_root)
     return SwarmInfo(
         state=state,
-        node_id=_text(swarm, "NodeID"),
+        node_id=_text_field(swarm, "NodeID"),
         is_manager=bool(swarm.get("ControlAvailable")),
         cluster_id=cluster_id,
         labels=spec.get("Labels") or {},
         nodes=int(swarm.get("Nodes") or 0),
-        error=_text(swarm, "Error"),
-        address=_text(swarm, "NodeAddr"),
-        managers=tuple(sorted(_text(each, "Addr") for each in swarm.get("RemoteManagers") or ())),
+        error=_text_field(swarm, "Error"),
+        address=_text_field(swarm, "NodeAddr"),
+        managers=tuple(
+            sorted(_text_field(each, "Addr") for each in swarm.get("RemoteManagers") or ())
+        ),
     )
 
 
-def _cluster_of_certificate(data_root: Path) -> str:
+def _cluster_id_in_certificate(data_root: Path) -> str:
     """Return the Swarm's id, which workers have only in their certificate's organization; or "".
 
     Source: swarmkit ca/certificates.go, `GenerateNewCSR`: O is the cluster, OU the role.
@@ -54,21 +56,21 @@ def _cluster_of_certificate(data_root: Path) -> str:
         contents = binascii.a2b_base64(base64_text)
     except (OSError, ValueError):
         return ""
-    # The issuer, which comes before the subject, has none. Its type and length are a byte each.
-    _, _, value = contents.partition(_ORGANIZATION)
+    # The issuer, which precedes the subject, has no O. The value's type and length are a byte each.
+    _, _, value = contents.partition(_ORGANIZATION_OID)
     return value[2 : 2 + value[1]].decode("utf-8", "replace") if value else ""
 
 
 def swarm_node(node: JsonObject) -> SwarmNode:
-    """Return one entry of GET /nodes. Raises KeyError or TypeError if it has another shape."""
+    """Parse an entry of `GET /nodes`. Raises KeyError or TypeError if it has another shape."""
     spec = node["Spec"]
     status = node["Status"]
-    manager = node.get("ManagerStatus") or {}  # of managers alone
+    manager = node.get("ManagerStatus") or {}  # only managers have it
     description = node.get("Description") or {}
-    address, _, _ = _text(manager, "Addr").rpartition(":")
+    address, _, _ = _text_field(manager, "Addr").rpartition(":")
     return SwarmNode(
         id=node["ID"],
-        name=short_name(_text(description, "Hostname")),
+        name=short_name(_text_field(description, "Hostname")),
         role=spec["Role"],
         state=status["State"],
         availability=spec["Availability"],
@@ -79,11 +81,11 @@ def swarm_node(node: JsonObject) -> SwarmNode:
     )
 
 
-def failure(message: JsonObject) -> str:
-    """Return what went wrong, by one message of a load or pull that the Engine answers with 200.
+def stream_error(message: JsonObject) -> str:
+    """Return the error in a progress message of an image load or pull; "" if it has none.
 
-    Newer API versions leave `error` out; and containerd's store tells as plain text that it could
-    not unpack an image (moby daemon/containerd/image_exporter.go).
+    Newer API versions leave `error` out. The containerd image store reports in plain text that it
+    could not unpack an image (moby daemon/containerd/image_exporter.go).
     """
     detail = message.get("errorDetail")
     if detail:

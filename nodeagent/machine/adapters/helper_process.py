@@ -1,7 +1,7 @@
-"""Adapters that work in a process of their own, which ends when it has had nothing to do.
+"""Runs adapters in a helper process, which exits when it has been idle for a while.
 
-The libraries for certificates, registries and downloads take 20 MB. A node needs them while it
-joins, and then for moments: the agent, which stays, never loads them.
+A node needs certificates, registries and downloads while it joins, and rarely afterwards. Their
+libraries and buffers would stay in the agent's memory for as long as it runs.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ from typing import IO, Any
 
 from nodeagent.errors import HostError
 
-IDLE_S = 5.0  # after which the process ends
+IDLE_S = 5.0  # after which the process exits
 # On a slow or busy machine it stays longer, or it would be started again for each step.
-IDLE_PER_START = 20  # times as long as its imports have taken
-LONGEST_IDLE_S = 120.0
-ALIVE_S = 1.0  # between two calls of `alive` while an answer is awaited
-MAX_REMEMBERED = 500
+IDLE_PER_IMPORT_TIME = 20  # a factor on the time that its imports have taken
+MAX_IDLE_S = 120.0
+ALIVE_INTERVAL_S = 1.0  # between two calls of `alive` while a response is awaited
+MAX_CACHED_RESULTS = 500
 
-_SERVE = """\
+_HELPER_SCRIPT = """\
 import sys
 sys.path[:] = {path!r}
 from nodeagent.machine.adapters import helper_process
-helper_process.serve({first!r})
+helper_process.serve({preload!r})
 """
 
 
 def ignore() -> None:
-    """For an `alive` that nobody waits for."""
+    """The `alive` callback of a caller that needs no signs of progress."""
 
 
 class OutOfProcess:
-    """Has every method that the adapter `name` in `module` has, and calls it in that process.
+    """A proxy for the adapter class `name` in `module`, whose methods run in a helper process.
 
-    Arguments and results are pickled. The answers of the methods in `remembers` are kept, for they
-    follow from the arguments alone. Adapters that are needed at the same time, and load the same
+    Arguments and results are pickled. The results of `cached_methods`, which must depend only on
+    the arguments, are cached. Adapters that are needed at the same time, and load the same
     libraries, can share a process.
     """
 
@@ -51,13 +51,13 @@ class OutOfProcess:
         self,
         module: str,
         name: str,
-        remembers: Collection[str] = (),
-        process: Process | None = None,
+        cached_methods: Collection[str] = (),
+        process: HelperProcess | None = None,
     ) -> None:
         self._adapter = (module, name)
-        self._remembers = remembers
-        self._remembered: dict[Any, Any] = {}
-        self._process = process or Process()
+        self._cached_methods = cached_methods
+        self._results: dict[Any, Any] = {}
+        self._process = process or HelperProcess()
 
     def __getattr__(self, method: str) -> Callable[..., Any]:
         if method.startswith("_"):
@@ -65,107 +65,113 @@ class OutOfProcess:
         return partial(self.call, method)
 
     def call(
-        self, method: str, *values: Any, alive: Callable[[], None] = ignore, **named: Any
+        self, method: str, *args: Any, alive: Callable[[], None] = ignore, **kwargs: Any
     ) -> Any:
         """Return what the method returns, or raise the HostError that it raises.
 
-        `alive` is called again and again until then.
+        `alive` is called repeatedly until then.
         """
-        key = (method, values, tuple(named.items()))
-        if method not in self._remembers:
-            return self._process.ask((*self._adapter, method, values, named), alive)
-        if key not in self._remembered:
-            if len(self._remembered) >= MAX_REMEMBERED:
-                self._remembered.clear()
-            question = (*self._adapter, method, values, named)
-            self._remembered[key] = self._process.ask(question, alive)
-        return self._remembered[key]
+        key = (method, args, tuple(kwargs.items()))
+        if method not in self._cached_methods:
+            return self._process.send((*self._adapter, method, args, kwargs), alive)
+        if key not in self._results:
+            if len(self._results) >= MAX_CACHED_RESULTS:
+                self._results.clear()
+            request = (*self._adapter, method, args, kwargs)
+            self._results[key] = self._process.send(request, alive)
+        return self._results[key]
 
 
-class Process:
-    """The other process; it is started with the first question, and again after its end.
+class HelperProcess:
+    """The helper process. The first request starts it, and so does the next one after it exits.
 
-    It imports the module `first` before it hears any: most of an answer's time goes into that.
+    It imports the module `preload` before it reads a request: that is most of a response's time.
     """
 
-    def __init__(self, first: str = "") -> None:
-        self._first = first
+    def __init__(self, preload: str = "") -> None:
+        self._preload = preload
         self._lock = threading.Lock()
         self.running: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it for a question that will come soon."""
-        with self._lock, contextlib.suppress(OSError):  # the question itself says what is wrong
+        """Start it ahead of a request."""
+        with self._lock, contextlib.suppress(OSError):  # the request will report the error
             self._start()
 
     def _start(self) -> None:
         if self.running is None or self.running.poll() is not None:
-            self.running = _new_process(self._first)
+            self.running = _new_process(self._preload)
 
-    def ask(self, question: Any, alive: Callable[[], None]) -> Any:
-        """Return the answer to a question, as `serve` reads it; or raise its HostError."""
+    def send(self, request: Any, alive: Callable[[], None]) -> Any:
+        """Send a request to `serve`; return its result, or raise its HostError."""
         with self._lock:
             try:
-                kind, answer = self._ask_process(question, alive)
-            except (OSError, EOFError):  # it has just ended by itself, or was killed
+                outcome, result = self._exchange(request, alive)
+            except (OSError, EOFError):  # it has just exited by itself, or was killed
                 self.running = None
                 try:
-                    kind, answer = self._ask_process(question, alive)
+                    outcome, result = self._exchange(request, alive)
                 except (OSError, EOFError) as error:
                     self.running = None
-                    _, name, *_ = question
+                    _, name, *_ = request
                     raise HostError("run", name, "its process has ended") from error
-        if kind == "failed":
-            raise HostError(*answer)
-        return answer
+        if outcome == "failed":
+            raise HostError(*result)
+        return result
 
-    def _ask_process(self, question: Any, alive: Callable[[], None]) -> Any:
+    def _exchange(self, request: Any, alive: Callable[[], None]) -> Any:
         self._start()
         assert self.running is not None
-        questions, answers = self.running.stdin, self.running.stdout
-        assert questions is not None
-        assert answers is not None
-        pickle.dump(question, questions)
-        questions.flush()
-        while not _is_readable(answers, ALIVE_S):
+        requests, responses = self.running.stdin, self.running.stdout
+        assert requests is not None
+        assert responses is not None
+        pickle.dump(request, requests)
+        requests.flush()
+        while not _is_readable(responses, ALIVE_INTERVAL_S):
             alive()
-        return pickle.load(answers)
+        return pickle.load(responses)
 
 
-def _new_process(first: str) -> subprocess.Popen[bytes]:
+def _new_process(preload: str) -> subprocess.Popen[bytes]:
     no_site = ["-S"] if sys.flags.no_site else []
     process = subprocess.Popen(
-        [sys.executable, "-I", *no_site, "-c", _SERVE.format(path=sys.path, first=first)],
+        [
+            sys.executable,
+            "-I",
+            *no_site,
+            "-c",
+            _HELPER_SCRIPT.format(path=sys.path, preload=preload),
+        ],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        start_new_session=True,  # Ctrl-C is for who asks
+        start_new_session=True,  # Ctrl-C is meant for the parent
     )
-    # So that it is no zombie until the next question.
+    # Reap it as soon as it exits, or it would be a zombie until the next request.
     threading.Thread(target=process.wait, daemon=True).start()
     return process
 
 
-def serve(first: str) -> None:
-    """Answer the questions on standard input, until there has been none for a while."""
-    began = time.monotonic()
-    if first:
-        importlib.import_module(first)
-    idle_s = min(max(IDLE_S, IDLE_PER_START * (time.monotonic() - began)), LONGEST_IDLE_S)
+def serve(preload: str) -> None:
+    """Serve the requests on standard input, until there has been none for a while."""
+    started_at = time.monotonic()
+    if preload:
+        importlib.import_module(preload)
+    idle_s = min(max(IDLE_S, IDLE_PER_IMPORT_TIME * (time.monotonic() - started_at)), MAX_IDLE_S)
     adapters: dict[tuple[str, str], Any] = {}
-    questions, answers = sys.stdin.buffer, sys.stdout.buffer
-    while _is_readable(questions, idle_s):
+    requests, responses = sys.stdin.buffer, sys.stdout.buffer
+    while _is_readable(requests, idle_s):
         try:
-            module, name, method, values, named = pickle.load(questions)
-        except EOFError:  # the agent has ended
+            module, name, method, args, kwargs = pickle.load(requests)
+        except EOFError:  # the parent has exited
             return
         if (module, name) not in adapters:
             adapters[module, name] = getattr(importlib.import_module(module), name)()
         try:
-            answer = ("done", getattr(adapters[module, name], method)(*values, **named))
+            response = ("done", getattr(adapters[module, name], method)(*args, **kwargs))
         except HostError as error:
-            answer = ("failed", (error.operation, error.target, error.cause, error.hint))
-        pickle.dump(answer, answers)
-        answers.flush()
+            response = ("failed", (error.operation, error.target, error.cause, error.hint))
+        pickle.dump(response, responses)
+        responses.flush()
 
 
 def _is_readable(pipe: IO[bytes], within_s: float) -> bool:

@@ -1,8 +1,8 @@
-"""This machine, as a `Host`: one adapter for each outside system.
+"""Builds the `Host` of this machine, with one adapter for each outside system.
 
-The steps, the operations and the agent get a `Host` and import no adapter. Tests hand them one with
-the stand-ins of tests/unit/fakes.py. To import this module takes long, because the adapters import
-their libraries: a command does so only once it needs it.
+The steps, the operations and the agent get a `Host` and import no adapter. Tests give them one with
+the fakes of tests/unit/fakes.py. Importing all adapters is slow, so a command imports this module
+only once it needs it. py-consul and the Docker SDK are imported later still, by the first request.
 """
 
 from __future__ import annotations
@@ -21,18 +21,20 @@ from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.helper_process import OutOfProcess
 from nodeagent.machine.adapters.metadata import MetadataService
 from nodeagent.machine.adapters.network import LocalNetwork
-from nodeagent.machine.adapters.prefetch import WITH_KEYS
+from nodeagent.machine.adapters.prefetch import PKI_PROCESS
 from nodeagent.machine.adapters.resolver import DnsResolver
 from nodeagent.machine.adapters.systemd import SystemdManager
 from nodeagent.machine.protocols import Host
 
-#: The answers of these methods follow from their arguments.
-_COMPUTED = (
+#: The results of these methods depend only on their arguments.
+_PURE_PKI_METHODS = (
     *("derive", "authority", "matches", "certificates", "is_request", "is_signed", "is_pair"),
     "unseal",
 )
-# All hosts of a process share it, with what it remembers.
-_PKI: Any = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki", _COMPUTED, WITH_KEYS)
+# All hosts of a process share it, and its cached results.
+_PKI: Any = OutOfProcess(
+    "nodeagent.machine.adapters.pki", "LocalPki", _PURE_PKI_METHODS, PKI_PROCESS
+)
 
 
 def local_host() -> Host:
@@ -46,7 +48,7 @@ def local_host() -> Host:
         engine_images=DockerImages(socket=paths.ENGINE_SOCKET),
         engine_program=Dockerd(),
         system_engine=DockerDaemon(socket=paths.SYSTEM_ENGINE_SOCKET, name="the System Engine"),
-        consul=LocalConsul(with_keys=WITH_KEYS),
+        consul=LocalConsul(),
         manager=SwarmManager(),
         resolver=DnsResolver(),
         network=LocalNetwork(),

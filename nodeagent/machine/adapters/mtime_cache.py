@@ -1,7 +1,7 @@
-"""Answers that hold until there are signs of a change.
+"""Caches values until the modification time of a file or directory changes.
 
-To ask systemd costs a program each time, which is half of what an agent at rest uses. But systemd
-leaves traces in /run that cost next to nothing to look at.
+Each query to systemd starts a process, which would be half of an idle agent's CPU time. But systemd
+modifies directories in /run when units change, and a stat(2) of those costs almost nothing.
 """
 
 from __future__ import annotations
@@ -13,57 +13,59 @@ from collections.abc import Callable, Hashable, Iterable
 from pathlib import Path
 from typing import Generic, TypeVar
 
-Answer = TypeVar("Answer")
+Value = TypeVar("Value")
 
-MAX_S = 300.0  # after which an answer is asked for anew in any case
-QUIET_S = 0.02  # for which nothing may have changed: a second change can have the same time
+MAX_AGE_S = 300.0  # after which a value is read again in any case
+# A value is not cached this soon after a change: a second change could leave the same time.
+QUIET_S = 0.02
 
-# All of these change when a unit starts or ends, and on `systemctl daemon-reload`.
+# All of these change when a unit starts or stops, and on `systemctl daemon-reload`.
 UNITS = (Path("/run/systemd/units"), Path("/run/systemd"), Path("/run/systemd/generator"))
 
 _ABSENT = (0.0, 0)
 
 
-class Remembered(Generic[Answer]):
-    """One answer for each question."""
+class Remembered(Generic[Value]):
+    """A cache with one value for each key, which threads can share."""
 
     def __init__(self) -> None:
-        self._answers: dict[Hashable, tuple[float, Hashable, Answer]] = {}
+        self._entries: dict[Hashable, tuple[float, Hashable, Value]] = {}
         self._lock = threading.Lock()
 
     def get(
         self,
-        question: Hashable,
-        signs: Iterable[Path],
-        ask: Callable[[], Answer],
-        is_settled: Callable[[Answer], bool] = lambda _: True,
-    ) -> Answer:
-        """Return the last answer if all `signs` are as they were, or else ask.
+        key: Hashable,
+        watched_paths: Iterable[Path],
+        read: Callable[[], Value],
+        is_cacheable: Callable[[Value], bool] = lambda _: True,
+    ) -> Value:
+        """Return the cached value if none of `watched_paths` has changed, or else call `read`.
 
-        An answer that is not settled is not kept, nor is one while there is no first sign.
+        Nothing is cached while the first of the paths does not exist.
         """
-        seen = tuple(map(_trace, signs))  # before asking: what changes meanwhile is seen next time
-        is_quiet = seen[0] != _ABSENT and time.time() - max(seen)[0] > QUIET_S
+        # Taken before reading, so that a change during the read is noticed the next time.
+        stamps = tuple(map(_mtime_and_inode, watched_paths))
+        is_quiet = stamps[0] != _ABSENT and time.time() - max(stamps)[0] > QUIET_S
         now_s = time.monotonic()
         with self._lock:
-            asked_s, known_traces, answer = self._answers.get(question, (-MAX_S, None, None))
-        if answer is not None and seen == known_traces and now_s - asked_s < MAX_S:
-            return answer
-        answer = ask()
+            read_at_s, cached_stamps, value = self._entries.get(key, (-MAX_AGE_S, None, None))
+        if value is not None and stamps == cached_stamps and now_s - read_at_s < MAX_AGE_S:
+            return value
+        value = read()
         with self._lock:
-            self._answers.pop(question, None)
-            if is_quiet and is_settled(answer):
-                self._answers[question] = (now_s, seen, answer)
-        return answer
+            self._entries.pop(key, None)
+            if is_quiet and is_cacheable(value):
+                self._entries[key] = (now_s, stamps, value)
+        return value
 
     def forget(self) -> None:
-        """Have every question asked anew."""
+        """Drop all cached values."""
         with self._lock:
-            self._answers.clear()
+            self._entries.clear()
 
 
-def _trace(path: Path) -> tuple[float, int]:
-    """Return when something in a directory has changed last, and its number."""
+def _mtime_and_inode(path: Path) -> tuple[float, int]:
+    """Return _ABSENT if the path cannot be read."""
     try:
         status = os.stat(path)
     except OSError:

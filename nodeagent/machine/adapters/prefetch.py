@@ -1,6 +1,6 @@
-"""What an agent asks for in its first round, asked while its own program is still being loaded.
+"""Starts slow work of the agent's first round while the agent is still importing its modules.
 
-To load the libraries for keys takes a process a tenth of a second, and dockerd needs half of that
+The helper process takes 0.1 s to import the cryptography libraries, and dockerd takes half of that
 to print its version.
 """
 
@@ -10,20 +10,20 @@ import contextlib
 import threading
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.helper_process import Process
+from nodeagent.machine.adapters.helper_process import HelperProcess
 
 # All hosts of a process share it.
-WITH_KEYS = Process("nodeagent.machine.adapters.pki")
+PKI_PROCESS = HelperProcess("nodeagent.machine.adapters.pki")
 
 
 def ask() -> None:
-    """Begin, and do not wait for the answers; who asks again gets them."""
-    WITH_KEYS.start()
-    threading.Thread(target=_ask_version, daemon=True).start()
+    """Start the helper process and `dockerd --version`, without waiting for either."""
+    PKI_PROCESS.start()
+    threading.Thread(target=_cache_dockerd_version, daemon=True).start()
 
 
-def _ask_version() -> None:
+def _cache_dockerd_version() -> None:
     from nodeagent.machine.adapters.dockerd import Dockerd
 
-    with contextlib.suppress(HostError):  # who asks again is told
+    with contextlib.suppress(HostError):  # the next caller gets the error
         Dockerd().version()

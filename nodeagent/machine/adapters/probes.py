@@ -1,11 +1,11 @@
-"""Ways to look at this machine that change nothing, for `diagnose`: each with its own time-out.
+"""Inspects this machine for `diagnose`, without changing anything and with short timeouts.
 
-The protocol `Probes` in machine/probe_protocol.py says what each method returns. Errors have three forms.
-What is absent is None or empty. What this process may not see raises PermissionError: that is no
-fault of the machine's. Whatever else fails raises HostError.
+The protocol `Probes` in machine/probe_protocol.py documents the methods. What is absent is None or
+empty. What this process is not allowed to see raises PermissionError, which is no fault of the
+machine. Any other failure raises HostError.
 
-Libraries that take long to import, such as psutil and cryptography, are imported where they are
-used: `diagnose` has to answer within 2 s.
+Libraries that are slow to import, such as psutil, cryptography, py-consul and the Docker SDK, are
+imported where they are used: `diagnose` has to finish within 2 s.
 """
 
 from __future__ import annotations
@@ -13,45 +13,51 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import functools
 import glob as globbing
-import http.client
 import os
 import re
 import socket
 import ssl
-import stat as modes
+import stat as file_modes
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from nodeagent.errors import HostError, without_tokens
 from nodeagent.machine import boltdb, json_text
 from nodeagent.machine.adapters.clock import SystemClock
-from nodeagent.machine.adapters.http_calls import SocketFile
+from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
 from nodeagent.machine.adapters.subprocesses import version_output
 from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
 
-MAX_ANSWER_BYTES = 4_194_304
+if TYPE_CHECKING:
+    from nodeagent.machine.adapters.consul_sdk import ConsulConnections
+    from nodeagent.machine.adapters.http_session import DirectSession
 
-# Of adjtimex(2) and linux/timex.h: the clock is not synchronised.
+MAX_RESPONSE_BYTES = 4_194_304
+_CONSUL_API_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1/")
+
+# From adjtimex(2) and linux/timex.h: the clock is not synchronised.
 STA_UNSYNC = 0x40
 TIME_ERROR = 5
-TIMEX_WORDS = 64  # more than struct timex takes anywhere
+TIMEX_WORDS = 64  # more than struct timex takes on any architecture
 
-UNREACHABLE = (errno.ENETUNREACH, errno.EHOSTUNREACH)
+UNREACHABLE_ERRNOS = (errno.ENETUNREACH, errno.EHOSTUNREACH)
 
-# What is slow on a busy machine does not hang, and must not be blamed for it. Busy means that in
-# half of the last 10 s some program waited for a CPU.
+# A daemon that is slow on a busy machine must not be reported as hung. Busy means that some process
+# waited for a CPU during half of the last 10 s.
 BUSY_PERCENT = 50.0
-BUSY_PATIENCE = 3.0
+BUSY_TIMEOUT_FACTOR = 3.0
 
 
 @contextlib.contextmanager
-def _errors(operation: str, path: str) -> Iterator[None]:
-    """Raise the system's errors in the block as HostError, but for PermissionError.
+def _file_errors(operation: str, path: str) -> Iterator[None]:
+    """Convert an OSError in the block to HostError, except for PermissionError.
 
-    Where something is absent the block just ends, and the function goes on behind it.
+    If the path does not exist, the block ends without an error.
     """
     try:
         yield
@@ -64,70 +70,67 @@ def _errors(operation: str, path: str) -> Iterator[None]:
         raise HostError(operation, path, cause) from error
 
 
-def patience(pressure: str) -> float:
-    """Return by what to multiply all time-outs, by how much programs here wait for a CPU.
+def timeout_factor_for_pressure(pressure: str) -> float:
+    """Return the factor for all timeouts, which depends on how much processes wait for a CPU.
 
     `pressure` is /proc/pressure/cpu, https://docs.kernel.org/accounting/psi.html; "" where the
     kernel does not measure it.
     """
     waiting = re.match(r"some avg10=([0-9.]+)", pressure)
     if waiting and float(waiting[1]) > BUSY_PERCENT:
-        return BUSY_PATIENCE
+        return BUSY_TIMEOUT_FACTOR
     return 1.0
 
 
 class LocalProbes:
-    """This machine, as it is now.
-
-    `patience`, by which all time-outs are multiplied, is measured once, when this is made.
-    """
+    """Implements `Probes`. The factor for all timeouts is measured once, by the constructor."""
 
     def __init__(self) -> None:
         pressure = None
         with contextlib.suppress(HostError, OSError):
             pressure = self.read("/proc/pressure/cpu")
-        self.patience = patience(pressure or "")
+        self.patience = timeout_factor_for_pressure(pressure or "")
 
-    def read(self, path: str, most_bytes: int = 262_144) -> str | None:
-        with _errors("read", path), open(path, "rb") as file:
-            return _text(file.read(most_bytes))
+    def read(self, path: str, max_bytes: int = 262_144) -> str | None:
+        with _file_errors("read", path), open(path, "rb") as file:
+            return _decode(file.read(max_bytes))
         return None
 
-    def tail(self, path: str, most_bytes: int = 65_536) -> str | None:
-        with _errors("read", path), open(path, "rb") as file:
+    def tail(self, path: str, max_bytes: int = 65_536) -> str | None:
+        with _file_errors("read", path), open(path, "rb") as file:
             size_bytes = file.seek(0, os.SEEK_END)
-            file.seek(max(size_bytes - most_bytes, 0))
-            return _text(file.read(most_bytes))
+            file.seek(max(size_bytes - max_bytes, 0))
+            return _decode(file.read(max_bytes))
         return None
 
-    # What cannot be read counts as absent here, as for a shell.
     def database_trouble(self, path: str) -> str:
-        with _errors("read", path), open(path, "rb") as file:
+        with _file_errors("read", path), open(path, "rb") as file:
             head = file.read(boltdb.HEAD_BYTES)
             return boltdb.trouble(head, os.fstat(file.fileno()).st_size)
         return ""
 
     def glob(self, pattern: str) -> tuple[str, ...]:
+        # What cannot be read counts as absent, as in a shell.
         return tuple(sorted(globbing.glob(pattern)))
 
     def stat(self, path: str) -> Stat | None:
-        with _errors("look at", path):
+        with _file_errors("look at", path):
             link = ""
             if os.path.islink(path):
                 link = os.readlink(path)
             file = os.stat(path)
             return Stat(
-                mode=modes.S_IMODE(file.st_mode),
+                mode=file_modes.S_IMODE(file.st_mode),
                 uid=file.st_uid,
                 size_bytes=file.st_size,
                 mtime_s=file.st_mtime,
-                is_directory=modes.S_ISDIR(file.st_mode),
+                is_directory=file_modes.S_ISDIR(file.st_mode),
                 link=link,
             )
         return None
 
     def space(self, path: str) -> Space | None:
-        with _errors("look at", path):
+        with _file_errors("look at", path):
             file_system = os.statvfs(path)
             return Space(
                 size_bytes=file_system.f_blocks * file_system.f_frsize,
@@ -141,7 +144,7 @@ class LocalProbes:
     def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         shown_command = " ".join(command[:2])
         environment = dict(os.environ)
-        # Checks compare the output: it must be English, and without codes for colours.
+        # Checks compare the output: it must be English, and without colour codes.
         environment["LC_ALL"] = "C.UTF-8"
         environment["SYSTEMD_COLORS"] = "0"
         try:
@@ -160,12 +163,12 @@ class LocalProbes:
             reason = error.strerror or error
             raise HostError("run", shown_command, reason) from error
         if result.returncode:
-            message = _text(result.stderr or result.stdout).strip()
+            message = _decode(result.stderr or result.stdout).strip()
             if not message:
                 message = f"exit status {result.returncode}"
             raise HostError("run", shown_command, message)
         # The output goes into bundles that are shown to others.
-        return without_tokens(_text(result.stdout))
+        return without_tokens(_decode(result.stdout))
 
     def version_output(self, program: str) -> str:
         return version_output(program)
@@ -173,41 +176,69 @@ class LocalProbes:
     def get(
         self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
     ) -> Answer:
-        connection, path = _connection(url, timeout_s * self.patience)
-        request_headers = {"Host": "localhost"}
-        if headers:
-            request_headers.update(headers)
+        request_headers = {"Host": "localhost", **(headers or {})}
         try:
-            connection.request("GET", path, headers=request_headers)
-            response = connection.getresponse()
-            body: Any = _text(response.read(MAX_ANSWER_BYTES))
-        except (OSError, http.client.HTTPException) as error:
-            # In the network it means a route that prohibits, or a firewall, also for root.
+            with self._session(url) as (session, session_url):
+                response, data = session.get_limited(
+                    session_url,
+                    headers=request_headers,
+                    timeout_s=timeout_s * self.patience,
+                    max_bytes=MAX_RESPONSE_BYTES,
+                )
+        except REQUEST_ERRORS as error:
+            # Over TCP it comes from a `prohibit` route or a firewall, which stop root, too.
             if isinstance(error, PermissionError) and url.startswith("unix:"):
                 raise
-            raise HostError("ask", url, _word(error)) from error
-        finally:
-            connection.close()
-        response_headers = {name.lower(): value for name, value in response.getheaders()}
+            raise HostError("ask", url, _network_error_text(error)) from error
+        body: Any = _decode(data)
+        response_headers = {name.lower(): value for name, value in response.headers.items()}
         # Consul and the Engine send some errors as plain text.
         if "json" in response_headers.get("content-type", ""):
             try:
                 body = json_text.parse_answer(body)
             except ValueError as error:
                 raise HostError("ask", url, "its answer is not JSON") from error
-        return Answer(response.status, response_headers, body)
+        return Answer(response.status_code, response_headers, body)
+
+    @contextlib.contextmanager
+    def _session(self, url: str) -> Iterator[tuple[DirectSession, str]]:
+        """Yield the session for a URL of `get`, and the URL in the form that the session takes.
+
+        Consul and the Engines are reached through the same sessions as in the agent. The libraries'
+        own calls are not used: checks need the status and headers of any response, and a limit on
+        its size.
+        """
+        if url.startswith("unix:"):
+            from nodeagent.machine.adapters import docker_sdk
+
+            _, socket_path, path = url.split(":", 2)
+            with docker_sdk.EngineClient(Path(socket_path)) as client:
+                yield client, f"{docker_sdk.BASE_URL}{path}"
+        elif _CONSUL_API_URL.match(url):
+            yield self._consul_connections.new_session(), url
+        else:
+            from nodeagent.machine.adapters.http_session import DirectSession
+
+            with DirectSession() as session:
+                yield session, url
+
+    @functools.cached_property
+    def _consul_connections(self) -> ConsulConnections:
+        from nodeagent.machine.adapters import consul_sdk
+
+        return consul_sdk.ConsulConnections()
 
     def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
         limit_s = timeout_s * self.patience
         try:
             connection = socket.create_connection((address, port), limit_s)
         except OSError as error:
-            return _word(error)
+            return _network_error_text(error)
         connection.close()
         return "connected"
 
     def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
-        # Nothing is verified: the certificate is only looked at, and a wrong one is what counts.
+        # Nothing is verified: the purpose is to inspect the certificate, even an invalid one.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -220,7 +251,7 @@ class LocalProbes:
                 certificate = secured.getpeercert(binary_form=True)
         except OSError as error:
             server = f"{address}:{port}"
-            raise HostError("ask for a certificate", server, _word(error)) from error
+            raise HostError("ask for a certificate", server, _network_error_text(error)) from error
         return ssl.DER_cert_to_PEM_cert(certificate or b"")
 
     def ask_dns(self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4) -> str:
@@ -236,7 +267,7 @@ class LocalProbes:
         except dns.exception.Timeout:
             return "timeout"
         except OSError as error:
-            return _word(error)
+            return _network_error_text(error)
         except dns.exception.DNSException as error:
             return str(error)
         if response.rcode():
@@ -254,15 +285,15 @@ class LocalProbes:
             return getattr(error, "strerror", None) or str(error)
         return ""
 
-    def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+    def write(self, targets: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
         from nodeagent.machine.adapters.write_probe import try_writes
 
-        return try_writes(places, timeout_s * self.patience)
+        return try_writes(targets, timeout_s * self.patience)
 
-    def rehearse(self, stage: Stage) -> list[str]:
+    def rehearse(self, setup: Stage) -> list[str]:
         from nodeagent.machine.adapters.firewall_netns_test import rehearse
 
-        return rehearse(stage, self.patience)
+        return rehearse(setup, self.patience)
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         from cryptography import x509
@@ -271,7 +302,7 @@ class LocalProbes:
             certificates = x509.load_pem_x509_certificates(pem.encode())
         except ValueError as error:
             raise HostError("read", "a certificate", error) from error
-        return [_certificate(certificate) for certificate in certificates]
+        return [_describe_certificate(certificate) for certificate in certificates]
 
     def pairs(self, pem: str, authorities: str) -> dict[str, bool]:
         from cryptography import x509
@@ -316,8 +347,8 @@ class LocalProbes:
         return interfaces
 
     def listeners(self) -> list[dict[str, Any]]:
-        # UDP has no state for it: a socket that is bound and not connected listens. Only root sees
-        # which process has another user's socket.
+        # UDP has no LISTEN state: a socket that is bound and not connected listens. Only root
+        # sees which process has another user's socket.
         import psutil
 
         listeners = []
@@ -325,7 +356,7 @@ class LocalProbes:
             is_tcp = connection.type == socket.SOCK_STREAM
             if is_tcp and connection.status != psutil.CONN_LISTEN:
                 continue
-            if not connection.laddr or connection.raddr:  # a client's end
+            if not connection.laddr or connection.raddr:  # the client's end of a connection
                 continue
             listeners.append(
                 {
@@ -333,7 +364,7 @@ class LocalProbes:
                     "address": connection.laddr.ip,
                     "port": connection.laddr.port,
                     "pid": connection.pid or 0,
-                    "program": _program(connection.pid),
+                    "program": _process_name(connection.pid),
                 }
             )
         return listeners
@@ -345,12 +376,12 @@ class LocalProbes:
         return os.geteuid() == 0
 
 
-def _text(data: bytes) -> str:
-    """Return UTF-8 as text, with a mark in the place of all that is none."""
+def _decode(data: bytes) -> str:
+    """Decode UTF-8, with a replacement character for each invalid byte."""
     return data.decode("utf-8", "replace")
 
 
-def _program(pid: int | None) -> str:
+def _process_name(pid: int | None) -> str:
     """Return the name of a process; "" where it is not known."""
     import psutil
 
@@ -358,45 +389,31 @@ def _program(pid: int | None) -> str:
         return ""
     try:
         return psutil.Process(pid).name()
-    except psutil.Error:  # it may have ended since
+    except psutil.Error:  # it may have exited since
         return ""
 
 
-def _connection(url: str, timeout_s: float) -> tuple[http.client.HTTPConnection, str]:
-    """Return a connection for a URL, not opened yet, and the path to ask it for.
-
-    `unix:SOCKET:/PATH` is for a socket file, all else is `http://HOST:PORT/PATH`.
-    """
-    scheme, _, rest = url.partition(":")
-    if scheme == "unix":
-        socket_path, _, path = rest.partition(":")
-        return SocketFile(socket_path, timeout_s), path
-    server, _, path = rest.removeprefix("//").partition("/")
-    connection = http.client.HTTPConnection(server, timeout=timeout_s)
-    return connection, f"/{path}"
-
-
-def _word(error: Exception) -> str:
-    """Return a network's error in one word where there is one: checks tell errors apart by it."""
+def _network_error_text(error: Exception) -> str:
+    """Return refused, timeout, absent or unreachable, which checks compare; else the message."""
     if isinstance(error, ConnectionRefusedError):
         return "refused"
     if isinstance(error, TimeoutError):
         return "timeout"
     if isinstance(error, FileNotFoundError):
         return "absent"
-    if isinstance(error, OSError) and error.errno in UNREACHABLE:
+    if isinstance(error, OSError) and error.errno in UNREACHABLE_ERRNOS:
         return "unreachable"
     return str(error) or type(error).__name__
 
 
 def _is_clock_synced() -> bool | None:
-    """Whether the kernel's clock is kept in step, as adjtimex(2) has it; None if it does not say.
+    """Whether the kernel's clock is synchronised, according to adjtimex(2); None if that fails.
 
     Python has no function for this call. `status` is the sixth member of struct timex, and each
     before it takes one machine word.
     """
     libc = ctypes.CDLL(None, use_errno=True)
-    timex = (ctypes.c_long * TIMEX_WORDS)()  # modes = 0: only look
+    timex = (ctypes.c_long * TIMEX_WORDS)()  # modes = 0: only read
     state = libc.adjtimex(timex)
     status_offset = 5 * ctypes.sizeof(ctypes.c_long)
     status = ctypes.c_int.from_buffer(timex, status_offset).value
@@ -412,7 +429,7 @@ def _prefix_length(netmask: str | None) -> int:
     return sum(int(part).bit_count() for part in netmask.split("."))
 
 
-def _certificate(certificate: Any) -> dict[str, Any]:
+def _describe_certificate(certificate: Any) -> dict[str, Any]:
     """Return an x509.Certificate in the form of `Probes.certificates`."""
     from cryptography import x509
 

@@ -1,11 +1,11 @@
-"""DNS: this machine's resolver, and the local Consul's.
+"""Resolves names with this machine's DNS servers, and with the local Consul's DNS interface.
 
-All questions go over TCP: over plain UDP, Consul gives three answers at most, and does not say that
-it left some out.
+All queries use TCP: over plain UDP, Consul returns at most three records, and does not indicate
+that it has left some out.
 
-dnspython is imported when it is first needed: by then Consul has been started, and the time the
-import takes is spent while Consul elects a leader. Its resolver takes a megabyte and a half, so it
-is for names in `join` alone, which a node that has met its servers does not look up.
+dnspython is imported when it is first needed: by then Consul has been started, and the import
+overlaps with Consul's leader election. `dns.resolver` takes 1.5 MB, so it is used only for names in
+`join`, which a node no longer resolves once it has reached its servers.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from nodeagent.machine.adapters.subprocesses import run
 if TYPE_CHECKING:
     from dns.resolver import Resolver
 
-LIFETIME_S = 3.0  # of a question, with all servers that are asked
+LIFETIME_S = 3.0  # of one query, over all servers that are tried
 CONSUL = ("127.0.0.1", paths.CONSUL_DNS_PORT)
 # Where there is no systemd-resolved, Consul answers there instead; see steps/node/dns.py.
-CONSUL_IN_PUBLIC = ("169.254.53.53", 53)
+CONSUL_LINK_LOCAL = ("169.254.53.53", 53)
 
 _RESOLVED = "org.freedesktop.resolve1"
 _MANAGER = (_RESOLVED, "/org/freedesktop/resolve1", f"{_RESOLVED}.Manager")
-_LINKS = Path("/run/systemd/resolve/netif")  # where it keeps what it was told about interfaces
-_PRINTED: Remembered[str] = Remembered()
+_LINKS = Path("/run/systemd/resolve/netif")  # where it stores each interface's settings
+_BUSCTL_OUTPUTS: Remembered[str] = Remembered()
 
 
 class DnsResolver:
@@ -45,9 +45,9 @@ class DnsResolver:
         name = f"consul.service.{domain}."
         try:
             try:
-                return _ask_consul(CONSUL, name)
+                return _query_consul(CONSUL, name)
             except ConnectionRefusedError:  # it listens on the other one, or on none
-                return _ask_consul(CONSUL_IN_PUBLIC, name)
+                return _query_consul(CONSUL_LINK_LOCAL, name)
         except TimeoutError as error:
             raise NoAnswer("resolve SRV of", name, LIFETIME_S) from error
         except OSError as error:
@@ -57,40 +57,42 @@ class DnsResolver:
         import dns.exception
         import dns.resolver
 
-        listed = _in_hosts_file(name)
+        listed = _hosts_file_addresses(name)
         if listed:
             return listed
         try:
             resolver = dns.resolver.Resolver(self._resolv_conf)
         except dns.exception.DNSException as error:
             raise HostError("use", self._resolv_conf, error) from error
-        names = _targets(resolver, name) or (name,)
+        names = _srv_targets(resolver, name) or (name,)
         addresses = []
         for target in names:
-            records = _records(resolver, target, "A")
+            records = _resolve_records(resolver, target, "A")
             addresses += [str(record) for record in records]
-        each_once = dict.fromkeys(addresses)  # in the order of the answers
-        return tuple(each_once)
+        unique_addresses = dict.fromkeys(addresses)  # in the order of the answers
+        return tuple(unique_addresses)
 
     def routed(self, interface: str) -> tuple[str, ...]:
-        """Ask systemd-resolved by its interface for programs, org.freedesktop.resolve1(5)."""
-        printed = _PRINTED.get(interface, (_LINKS, *mtime_cache.UNITS), _ask_resolved)
+        """Query systemd-resolved over D-Bus; see org.freedesktop.resolve1(5)."""
+        output = _BUSCTL_OUTPUTS.get(
+            interface, (_LINKS, *mtime_cache.UNITS), _read_resolved_properties
+        )
         try:
-            return _domains_to_consul(printed, interface)
+            return _domains_routed_to_consul(output, interface)
         except OSError:
             return ()  # no such interface
         except (ValueError, TypeError, KeyError, IndexError) as error:
             raise HostError("ask", "systemd-resolved", f"unclear: {error!r}") from error
 
 
-def _ask_resolved() -> str:
+def _read_resolved_properties() -> str:
     return run("busctl", "--json=short", "get-property", *_MANAGER, "DNSEx", "Domains")
 
 
-def _ask_consul(server: dns_by_tcp.Place, name: str) -> tuple[str, ...]:
+def _query_consul(server: dns_by_tcp.Place, name: str) -> tuple[str, ...]:
     """Return the names of the machines that offer a service.
 
-    Raises HostError for an answer that is none, and what `dns_by_tcp.ask` does.
+    Raises HostError for an invalid response, and OSError if the connection fails.
     """
     import dns.exception
     import dns.message
@@ -98,39 +100,39 @@ def _ask_consul(server: dns_by_tcp.Place, name: str) -> tuple[str, ...]:
     import dns.rdatatype
 
     try:
-        question = dns.message.make_query(name, dns.rdatatype.SRV)
-        wire = dns_by_tcp.ask(server, question.to_wire(), LIFETIME_S)
-        answer = dns.message.from_wire(wire)
+        query = dns.message.make_query(name, dns.rdatatype.SRV)
+        wire = dns_by_tcp.ask(server, query.to_wire(), LIFETIME_S)
+        response = dns.message.from_wire(wire)
     except dns.exception.DNSException as error:
         raise HostError("resolve SRV of", name, error) from error
-    rcode = answer.rcode()
+    rcode = response.rcode()
     if rcode not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
         raise HostError("resolve SRV of", name, f"Consul answers {dns.rcode.to_text(rcode)}")
-    if not question.is_response(answer):
-        raise HostError("resolve SRV of", name, "Consul answers another question")
+    if not query.is_response(response):
+        raise HostError("resolve SRV of", name, "Consul's response is for another query")
     targets = []
-    for records in answer.answer:
+    for records in response.answer:
         if records.rdtype == dns.rdatatype.SRV:
             targets += [str(record.target) for record in records]
     return tuple(targets)
 
 
-def _in_hosts_file(name: str) -> tuple[str, ...]:
+def _hosts_file_addresses(name: str) -> tuple[str, ...]:
     """Return a name's addresses in /etc/hosts, as other programs of this machine read it."""
     try:
-        printed = run("getent", "-s", "files", "ahostsv4", name)
-    except HostError:  # it is not there
+        output = run("getent", "-s", "files", "ahostsv4", name)
+    except HostError:  # the name is not listed
         return ()
-    return tuple(dict.fromkeys(line.split()[0] for line in printed.splitlines()))
+    return tuple(dict.fromkeys(line.split()[0] for line in output.splitlines()))
 
 
-def _targets(resolver: Resolver, name: str) -> tuple[str, ...]:
-    """Return the names of the machines that offer a service; () if nobody does."""
-    records = _records(resolver, name, "SRV")
+def _srv_targets(resolver: Resolver, name: str) -> tuple[str, ...]:
+    """Return the names of the machines that offer a service; () if there are none."""
+    records = _resolve_records(resolver, name, "SRV")
     return tuple(str(record.target) for record in records)
 
 
-def _records(resolver: Resolver, name: str, kind: str) -> list[Any]:
+def _resolve_records(resolver: Resolver, name: str, kind: str) -> list[Any]:
     """Return a name's records of a kind, SRV or A; [] if it has none, or does not exist."""
     import dns.exception
     import dns.resolver
@@ -140,24 +142,24 @@ def _records(resolver: Resolver, name: str, kind: str) -> list[Any]:
         return list(answer)
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
         return []
-    except dns.exception.Timeout as error:  # its text has the time it took: it never repeats
+    except dns.exception.Timeout as error:  # its message has the elapsed time, and never repeats
         raise NoAnswer(f"resolve {kind} of", name, LIFETIME_S) from error
     except (dns.exception.DNSException, OSError) as error:
         raise HostError(f"resolve {kind} of", name, error) from error
 
 
-def _domains_to_consul(printed: str, interface: str) -> tuple[str, ...]:
+def _domains_routed_to_consul(output: str, interface: str) -> tuple[str, ...]:
     """Return an interface's domains; () if systemd-resolved does not know Consul as a server.
 
-    `printed` has the properties DNSEx and Domains, each as JSON in a line of its own.
+    `output` has the properties DNSEx and Domains, each as JSON in a line of its own.
     """
     properties = []
-    for line in printed.splitlines():
-        answer = json_text.parse(line)
-        properties.append(answer["data"])
+    for line in output.splitlines():
+        busctl_property = json_text.parse(line)
+        properties.append(busctl_property["data"])
     servers, domains = properties
     index = socket.if_nametoindex(interface)
-    # It counts servers on the machine itself as those of lo, whosesoever they are.
+    # It lists a server on this machine under lo, whichever interface it was set for.
     addresses = [_address_and_port(server) for server in servers]
     if CONSUL not in addresses:
         return ()

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from tests.lab import cluster
+from tests.lab import cluster, load
 from tests.lab.lab import Machine
 
+MAX_RSS_BYTES = 48e6  # docs/decisions/0019
 
-def test_no_agent_keeps_openssl_in_its_memory(four: list[Machine]) -> None:
-    """Though all have made keys, met each other and joined a Swarm.
 
-    With a name in `join` they do keep it: dnspython loads it.
-    """
+def test_each_agent_stays_within_its_memory(four: list[Machine]) -> None:
+    """Though all have made keys, met each other and joined a Swarm."""
     for machine in four:
         pid = cluster.status(machine)["pid"]
         loaded = cluster.inside(machine, f"/proc/{pid}/maps").read_text("utf-8")
         assert "python" in loaded
-        assert "libcrypto" not in loaded, machine.name
+        assert "cryptography" not in loaded, machine.name
+        assert load.used(machine).memory_bytes <= MAX_RSS_BYTES, machine.name

@@ -1,6 +1,6 @@
 """What `diagnose` sees of a machine, given by a test as tables.
 
-tests/contract/test_probes.py holds `FakeProbes` to what the real probes answer.
+tests/contract/test_probes.py checks that `FakeProbes` behaves like the real probes.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ def _times() -> dict[str, Any]:
 
 @dataclass
 class FakeProbes:
-    """Fulfils `Probes` from tables.
+    """Implements `Probes` from tables.
 
     What is in no table is absent: files are None, ports are closed. A command or a URL that is in
     no table raises HostError, as a real one does that does not exist.
     """
 
     files: dict[str, str] = field(default_factory=dict)
-    stats: dict[str, Stat] = field(default_factory=dict)  # only where the text does not tell them
+    stats: dict[str, Stat] = field(default_factory=dict)  # by default they follow from `files`
     file_systems: dict[str, Space] = field(default_factory=dict)
     commands: dict[tuple[str, ...], str] = field(default_factory=dict)  # outputs, by first words
     answers: dict[str, Answer | str] = field(default_factory=dict)  # by URL; a str is an error
@@ -49,13 +49,13 @@ class FakeProbes:
     runs_as_root: bool = True
     patience: float = 1.0
 
-    def read(self, path: str, most_bytes: int = 262_144) -> str | None:
+    def read(self, path: str, max_bytes: int = 262_144) -> str | None:
         text = self.files.get(path)
-        return None if text is None else text[:most_bytes]
+        return None if text is None else text[:max_bytes]
 
-    def tail(self, path: str, most_bytes: int = 65_536) -> str | None:
+    def tail(self, path: str, max_bytes: int = 65_536) -> str | None:
         text = self.files.get(path)
-        return None if text is None else text[-most_bytes:]
+        return None if text is None else text[-max_bytes:]
 
     def database_trouble(self, path: str) -> str:
         return self.troubled_databases.get(path, "")
@@ -105,11 +105,11 @@ class FakeProbes:
     def resolve(self, name: str) -> str:
         return self.resolved.get(name, "Name or service not known")
 
-    def write(self, places: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
-        return [self.unwritable.get(place.path, "") for place in places]
+    def write(self, targets: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+        return [self.unwritable.get(target.path, "") for target in targets]
 
-    def rehearse(self, stage: Stage) -> list[str]:
-        return [self.closed_ways.get(way.port, "") for way in stage.ways]
+    def rehearse(self, setup: Stage) -> list[str]:
+        return [self.closed_ways.get(path.port, "") for path in setup.ways]
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         return self.parsed_certificates[pem]

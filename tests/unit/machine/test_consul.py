@@ -14,6 +14,7 @@ import pytest
 
 from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine.adapters.consul import LocalConsul
+from nodeagent.machine.adapters.probes import LocalProbes
 
 SERVICE = "nodeagent:docker-engine"
 UNKNOWN_CHECK = f'Unknown check ID "service:{SERVICE}"'
@@ -24,6 +25,7 @@ class Server:
 
     def __init__(self, answers: dict[str, tuple[int, Any]], root: str = "Consul Agent") -> None:
         self.answers, self.asked = {"/": (200, root), **answers}, list[tuple[str, str]]()
+        self.closes_connections = False
         server = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -37,6 +39,10 @@ class Server:
                 data = (body if isinstance(body, str) else json.dumps(body)).encode()
                 self.send_response(code)
                 self.send_header("Content-Length", str(len(data)))
+                self.send_header("X-Consul-Index", "1")
+                self.send_header("Location", "/elsewhere")  # it counts only with a 3xx status
+                if server.closes_connections and path != "/":
+                    self.send_header("Connection", "close")
                 self.end_headers()
                 self.wfile.write(data)
 
@@ -46,7 +52,7 @@ class Server:
                 """Say nothing."""
 
         self.http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        threading.Thread(target=self.http.serve_forever, daemon=True).start()
+        threading.Thread(target=self.http.serve_forever, args=(0.02,), daemon=True).start()
 
 
 @pytest.fixture
@@ -93,7 +99,7 @@ def test_a_token_is_unknown_only_once_the_cluster_has_its_first_ones(
     assert client(Server(answers), servers, tmp_path).knows_token() is is_known
 
 
-def test_a_check_that_consul_has_lost_is_not_vouched_for(
+def test_a_check_that_consul_has_lost_cannot_be_updated(
     servers: list[Server], tmp_path: Path
 ) -> None:
     """Since 1.14 that is a 404, which py-consul does not count as an error."""
@@ -142,6 +148,73 @@ def test_no_token_is_shown_to_what_is_not_consul(servers: list[Server], tmp_path
     assert {token for _, token in server.asked} == {""}
 
 
+LEADER = {"/v1/status/leader": (200, '"10.0.0.1:8300"')}
+
+
+def test_each_new_connection_is_verified(servers: list[Server], tmp_path: Path) -> None:
+    """Another program can take the port while Consul restarts."""
+    server = Server(LEADER)
+    server.closes_connections = True
+    consul = client(server, servers, tmp_path)
+    assert consul.leader() == consul.leader() == "10.0.0.1:8300"
+    assert server.asked == [("/", ""), ("/v1/status/leader", "ours")] * 2
+    server.answers["/"] = (200, "<h1>It works!</h1>")
+    with pytest.raises(HostError, match="not Consul"):
+        consul.leader()
+    assert server.asked[4:] == [("/", "")]
+
+
+def test_diagnose_sends_no_token_to_what_is_not_consul(servers: list[Server]) -> None:
+    server = Server(LEADER, root="<h1>It works!</h1>")
+    servers.append(server)
+    url = f"http://127.0.0.1:{server.http.server_port}"
+    assert LocalProbes().get(f"{url}/", timeout_s=10).body == "<h1>It works!</h1>"
+    with pytest.raises(HostError, match="not Consul"):
+        LocalProbes().get(f"{url}/v1/status/leader", {"X-Consul-Token": "ours"}, 10)
+    assert server.asked == [("/", "")] * 2
+
+
+def test_the_environment_is_ignored(
+    servers: list[Server], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server, other = Server(LEADER), Server({})
+    servers += [server, other]
+    for name in ("http_proxy", "CONSUL_HTTP_ADDR"):
+        monkeypatch.setenv(name, f"http://127.0.0.1:{other.http.server_port}")
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("CONSUL_HTTP_SSL", "true")
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", "of-the-environment")
+    server.answers["/v1/agent/checks"] = server.answers["/v1/agent/services"] = (200, {})
+    consul = LocalConsul(port=server.http.server_port, tokens=tmp_path / "none")
+    assert consul.services() == {}
+    assert {token for _, token in server.asked} == {""}
+    assert other.asked == []
+
+
+def test_a_name_leads_to_no_other_endpoint(servers: list[Server], tmp_path: Path) -> None:
+    """Consul redirects such a path; `requests` would follow that, or resolve the path itself."""
+    path = "/v1/agent/service/deregister/../../leave"
+    server = Server({path: (301, "")})
+    client(server, servers, tmp_path).deregister("../../leave")
+    assert server.asked == [("/", ""), (path, "ours")]
+
+
+def test_a_deeply_nested_service_hides_no_other(servers: list[Server], tmp_path: Path) -> None:
+    """Root on a worker can register one, with a proxy's configuration."""
+    deep = "[" * 200_000 + "]" * 200_000
+    node = '{"Services": {"web": {"Proxy": ' + deep + "}}}"
+    consul = client(Server({"/v1/catalog/node/one": (200, node)}), servers, tmp_path)
+    assert consul.has_services("one")
+
+
+def test_an_invalid_response_is_not_quoted(servers: list[Server], tmp_path: Path) -> None:
+    consul = client(Server({"/v1/acl/tokens": (200, '[{"SecretID": "canary"')}), servers, tmp_path)
+    with pytest.raises(HostError, match="unclear answer") as caught:
+        consul.tokens()
+    assert "canary" not in str(caught.value)
+
+
 def test_a_consul_that_accepts_calls_and_says_nothing_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,3 +224,5 @@ def test_a_consul_that_accepts_calls_and_says_nothing_hangs(
         with pytest.raises(NoAnswer):
             consul.self()
     assert consul.self() is None, "nobody listens any more"
+    with pytest.raises(HostError, match=r"Consul: \[Errno 111\] Connection refused$"):
+        consul.leader()

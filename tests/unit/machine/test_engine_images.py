@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.engine_client import EngineClient, EngineRefusedError
 from nodeagent.machine.adapters.engine_images import DockerImages, is_pulled
+from nodeagent.machine.adapters.engine_socket import EngineSocket
+from nodeagent.machine.adapters.http_errors import ApiError
 from nodeagent.machine.engine_images import ImageStore
 from nodeagent.machine.model import JsonObject
 
@@ -50,12 +51,12 @@ def test_what_came_from_a_registry(
 
 @dataclass
 class Engine:
-    """Stands behind the adapter's client, and has one image."""
+    """Replaces the SDK's client, and has one image."""
 
     root: Path
     image: JsonObject
     status: list[list[str]] = field(default_factory=list)
-    refusal: EngineRefusedError | None = None
+    refusal: ApiError | None = None
     calls: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -64,28 +65,37 @@ class Engine:
             (self.root / directory).mkdir(parents=True)
         os.utime(self.root / "docker/containers", (1, 1))
 
-    def get(self, path: str, **_parameters: object) -> Any:
-        self.calls.append(path)
-        info = {"DockerRootDir": "/docker", "Driver": "overlay2", "DriverStatus": self.status}
-        answers = {"info": info, "images/json": [self.image], "containers/json": []}
-        return answers.get(path, self.image)
+    def info(self) -> JsonObject:
+        self.calls.append("info")
+        return {"DockerRootDir": "/docker", "Driver": "overlay2", "DriverStatus": self.status}
 
-    def delete(self, path: str, **parameters: object) -> None:
-        assert "force" not in parameters
-        self.calls.append(f"DELETE {path.removeprefix('images/')}")
+    def images(self, **_options: object) -> list[JsonObject]:
+        self.calls.append("images/json")
+        return [self.image]
+
+    def containers(self, **_options: object) -> list[JsonObject]:
+        self.calls.append("containers/json")
+        return []
+
+    def inspect_image(self, name: str) -> JsonObject:
+        self.calls.append(f"images/{name}/json")
+        return self.image
+
+    def remove_image(self, name: str, **options: object) -> None:
+        assert "force" not in options
+        self.calls.append(f"DELETE {name}")
         if self.refusal:
             raise self.refusal
 
-    def store(self, *judged: str) -> ImageStore:
-        return self.adapter.store(Path("/containerd"), judged)
+    def store(self, *known_ids: str) -> ImageStore:
+        return self.adapter.store(Path("/containerd"), known_ids)
 
 
 @pytest.fixture
 def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
     engine = Engine(tmp_path, {"Id": ID, "Size": 1, "Created": 1, "RepoDigests": [DIGEST]})
-    monkeypatch.setattr(EngineClient, "ping", lambda _: None)
-    monkeypatch.setattr(EngineClient, "get", engine.get)
-    monkeypatch.setattr(EngineClient, "delete", engine.delete)
+    monkeypatch.setattr(EngineSocket, "ping", lambda *_: "1.45")
+    monkeypatch.setattr(EngineSocket, "client", lambda *_, **__: contextlib.nullcontext(engine))
     return engine
 
 
@@ -100,7 +110,7 @@ def test_at_rest_the_engine_is_not_asked(engine: Engine) -> None:
     assert engine.calls == ["images/json", "containers/json"] * 2
 
 
-def test_a_new_process_does_not_inspect_what_has_been_judged(engine: Engine) -> None:
+def test_a_new_process_does_not_inspect_known_images(engine: Engine) -> None:
     engine.store(ID)
     assert engine.calls == ["info", "images/json", "containers/json"]
 
@@ -143,18 +153,16 @@ def test_an_image_that_was_tagged_a_moment_ago_stays(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(("status", "is_held"), [(409, True), (500, True), (404, False)])
-def test_a_refused_image_lets_others_have_their_turn(
+def test_a_refused_image_does_not_block_the_others(
     engine: Engine, status: int, is_held: bool
 ) -> None:
-    engine.refusal = EngineRefusedError(status, "no")
+    engine.refusal = ApiError(status, "no")
     engine.adapter.remove(engine.store().images[0])
     assert engine.store().images[0].is_held == is_held
 
 
 def test_a_removal_that_had_no_space_is_tried_again(engine: Engine) -> None:
-    engine.refusal = EngineRefusedError(
-        500, "write .tmp-repositories.json: no space left on device"
-    )
+    engine.refusal = ApiError(500, "write .tmp-repositories.json: no space left on device")
     with pytest.raises(HostError, match="no space left"):
         engine.adapter.remove(engine.store().images[0])
     assert not engine.store().images[0].is_held

@@ -1,4 +1,4 @@
-"""An answer is asked for anew when there are signs of a change, and only then."""
+"""A value is read again when a watched path has been modified, and only then."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from nodeagent.machine.adapters import mtime_cache
 from nodeagent.machine.adapters.mtime_cache import Remembered
 
 
-class Asked:
-    """Counts how often it is asked, and answers with the count."""
+class Counter:
+    """A cached value that is the number of times it has been read."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.count = directory, 0
-        self.remembered: Remembered[int] = Remembered()
+        self.cache: Remembered[int] = Remembered()
         self.age(10)
 
     def age(self, seconds: float) -> None:
@@ -26,32 +26,32 @@ class Asked:
         then = time.time() - seconds
         os.utime(self.directory, (then, then))
 
-    def ask(self, *, is_settled: bool = True) -> int:
-        def answer() -> int:
+    def get(self, *, is_cacheable: bool = True) -> int:
+        def read() -> int:
             self.count += 1
             return self.count
 
-        return self.remembered.get("it", [self.directory], answer, lambda _: is_settled)
+        return self.cache.get("it", [self.directory], read, lambda _: is_cacheable)
 
 
-def test_an_answer_holds_until_a_sign_changes(tmp_path: Path) -> None:
-    asked = Asked(tmp_path)
-    assert [asked.ask(), asked.ask(), asked.ask()] == [1, 1, 1]
-    asked.age(5)
-    assert [asked.ask(), asked.ask()] == [2, 2]
+def test_a_value_is_cached_until_a_path_changes(tmp_path: Path) -> None:
+    counter = Counter(tmp_path)
+    assert [counter.get(), counter.get(), counter.get()] == [1, 1, 1]
+    counter.age(5)
+    assert [counter.get(), counter.get()] == [2, 2]
 
 
-def test_after_a_change_it_is_asked_until_all_is_quiet(tmp_path: Path) -> None:
+def test_after_a_change_it_is_read_until_all_is_quiet(tmp_path: Path) -> None:
     """Two changes in one tick of the file system's clock leave one and the same time."""
-    asked = Asked(tmp_path)
-    asked.age(0)
-    assert [asked.ask(), asked.ask()] == [1, 2]
-    asked.age(2 * mtime_cache.QUIET_S)
-    assert [asked.ask(), asked.ask()] == [3, 3]
+    counter = Counter(tmp_path)
+    counter.age(0)
+    assert [counter.get(), counter.get()] == [1, 2]
+    counter.age(2 * mtime_cache.QUIET_S)
+    assert [counter.get(), counter.get()] == [3, 3]
 
 
 def test_files_change_in_ticks_shorter_than_the_quiet(tmp_path: Path) -> None:
-    """Else an answer could be kept that a second change has made wrong."""
+    """Otherwise a value could be cached that a second change has made wrong."""
     steps: set[int] = set()
     while len(steps) < 20:
         (tmp_path / "file").touch()
@@ -62,22 +62,22 @@ def test_files_change_in_ticks_shorter_than_the_quiet(tmp_path: Path) -> None:
     assert tick_ns < mtime_cache.QUIET_S * 1e9
 
 
-def test_what_is_not_settled_or_leaves_no_sign_is_always_asked(tmp_path: Path) -> None:
-    asked = Asked(tmp_path)
-    assert [asked.ask(is_settled=False), asked.ask(is_settled=False)] == [1, 2]
-    asked.directory = tmp_path / "none"
-    assert [asked.ask(), asked.ask()] == [3, 4]
+def test_a_value_that_is_not_cacheable_or_has_no_path_is_always_read(tmp_path: Path) -> None:
+    counter = Counter(tmp_path)
+    assert [counter.get(is_cacheable=False), counter.get(is_cacheable=False)] == [1, 2]
+    counter.directory = tmp_path / "none"
+    assert [counter.get(), counter.get()] == [3, 4]
 
 
-def test_what_was_changed_here_is_asked_for_again(tmp_path: Path) -> None:
-    asked = Asked(tmp_path)
-    assert asked.ask() == 1
-    asked.remembered.forget()
-    assert asked.ask() == 2
+def test_a_cleared_cache_reads_again(tmp_path: Path) -> None:
+    counter = Counter(tmp_path)
+    assert counter.get() == 1
+    counter.cache.forget()
+    assert counter.get() == 2
 
 
-def test_an_old_answer_is_asked_for_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = Asked(tmp_path)
-    assert asked.ask() == 1
-    monkeypatch.setattr(mtime_cache, "MAX_S", 0.0)
-    assert asked.ask() == 2
+def test_an_old_value_is_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    counter = Counter(tmp_path)
+    assert counter.get() == 1
+    monkeypatch.setattr(mtime_cache, "MAX_AGE_S", 0.0)
+    assert counter.get() == 2

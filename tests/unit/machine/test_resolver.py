@@ -1,4 +1,4 @@
-"""How Consul's DNS is asked for the servers, with one that answers by a fixed text."""
+"""Queries for Consul's servers, against a DNS server with a fixed response."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ def of_another(reply: dns.message.Message) -> None:
 Change = Callable[[dns.message.Message], None]
 
 
-def ask(monkeypatch: pytest.MonkeyPatch, change: Change | None) -> tuple[str, ...]:
+def resolve_servers(monkeypatch: pytest.MonkeyPatch, change: Change | None) -> tuple[str, ...]:
     """What is found where Consul answers like this; with None it hangs up."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def answer() -> None:
             connection, _ = listener.accept()
             with connection:
-                question = dns.message.from_wire(dns_by_tcp.receive(connection))
+                query = dns.message.from_wire(dns_by_tcp.receive(connection))
                 if change is not None:
-                    reply = dns.message.make_response(question)
+                    reply = dns.message.make_response(query)
                     change(reply)
                     dns_by_tcp.send(connection, reply.to_wire())
 
@@ -63,16 +63,16 @@ def ask(monkeypatch: pytest.MonkeyPatch, change: Change | None) -> tuple[str, ..
 
 
 def test_the_servers_are_those_of_the_srv_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert sorted(ask(monkeypatch, whole)) == [*SERVERS], "DNS has no order"
-    assert ask(monkeypatch, unknown) == ()
+    assert sorted(resolve_servers(monkeypatch, whole)) == [*SERVERS], "DNS has no order"
+    assert resolve_servers(monkeypatch, unknown) == ()
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
-    [(failed, "SERVFAIL"), (of_another, "another question"), (None, "ended before")],
+    ("change", "message"),
+    [(failed, "SERVFAIL"), (of_another, "another query"), (None, "ended before")],
 )
-def test_an_answer_that_is_none_is_an_error(
-    monkeypatch: pytest.MonkeyPatch, change: Change | None, sentence: str
+def test_an_invalid_response_is_an_error(
+    monkeypatch: pytest.MonkeyPatch, change: Change | None, message: str
 ) -> None:
-    with pytest.raises(HostError, match=sentence):
-        ask(monkeypatch, change)
+    with pytest.raises(HostError, match=message):
+        resolve_servers(monkeypatch, change)

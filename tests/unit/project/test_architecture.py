@@ -79,6 +79,7 @@ def ruff(text: str, as_file: str) -> str:
 @pytest.mark.parametrize(
     "line",
     [
+        "import consul",
         "import docker",
         "import dns.resolver",
         "from dns import resolver",

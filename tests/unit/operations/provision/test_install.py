@@ -598,6 +598,7 @@ def test_a_new_machine_starts_its_agent_before_all_is_compiled(tmp_path: Path) -
     node = Node(files=Compiled())
     compiled = install_release(node, tmp_path)
     assert RELEASE.source / "nodeagent/steps" in compiled
+    assert RELEASE.source / "docker" in compiled
     assert RELEASE.source not in compiled
     [command] = node.executed
     assert "--no-block" in command, "systemd may hold the agent back until cloud-init has ended"
