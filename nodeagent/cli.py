@@ -63,12 +63,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         finally:
             sys.stdout.flush()  # at its own exit, Python would report an error here in its own way
     except BrokenPipeError:
-        standard_streams.drop_output()
+        standard_streams.discard_output()
         return Exit.OK
     except OSError as error:
-        if not standard_streams.is_full(error):
+        if not standard_streams.is_output_error(error):
             raise
-        standard_streams.drop_output()
+        standard_streams.discard_output()
         failure = HostError("write to", "standard output", error.strerror)
         print(f"nodeagent: {failure}", file=sys.stderr)
         return failure.exit_code

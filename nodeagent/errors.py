@@ -122,15 +122,15 @@ class NoAnswer(HostError):
         super().__init__(operation, target, f"no answer within {within_s:g} s")
 
 
-class Denied(HostError):
+class AccessDenied(HostError):
     """A request was rejected because of the token that was sent with it."""
 
 
-class NotReached(HostError):
+class LoginError(HostError):
     """No session on another machine: it does not answer, perhaps not yet, or rejects the login."""
 
 
-class AnotherKey(HostError):
+class HostKeyMismatch(HostError):
     """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
 
     It is either an attacker or a new machine with the address of an old one. Only the owner can

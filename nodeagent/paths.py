@@ -70,7 +70,7 @@ SYSTEM_ENGINE_AT_BOOT = UNITS / "multi-user.target.wants" / "nodeagent-engine.se
 SYSTEM_ENGINE_DROP_IN = UNITS / "nodeagent-engine.service.d" / "nodeagent.conf"
 CONSUL_DROP_IN = UNITS / "nodeagent-consul.service.d" / "nodeagent.conf"
 # With this drop-in, systemd does not restart Consul when it exits, until the next boot.
-CONSUL_MAY_END = Path("/run/systemd/system/nodeagent-consul.service.d/may-end.conf")
+CONSUL_NO_RESTART_DROP_IN = Path("/run/systemd/system/nodeagent-consul.service.d/may-end.conf")
 
 ENGINE_UNIT = "docker.service"
 ENGINE_SOCKET_UNIT = "docker.socket"
@@ -136,7 +136,7 @@ RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see features/backups/retention.py
 BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
-SPARE_BYTES = 256 << 20  # the disk space that backups leave free
+BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
 
 # Persistent state: the user's Engine
 
@@ -166,7 +166,7 @@ CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # the gossip members t
 CONSUL_TOKENS = CONSUL / "tokens.json"  # the tokens that this program sends to Consul
 VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see steps/consul/voter_names.py
 CONSUL_BINARY = CONSUL / "bin" / "consul"  # used if systemd runs Consul
-CONSUL_BINARY_OF = CONSUL_BINARY.with_suffix(".sha256")  # what it was extracted from
+CONSUL_BINARY_SOURCE = CONSUL_BINARY.with_suffix(".sha256")  # what it was extracted from
 
 # For one boot: the agent
 
@@ -176,7 +176,7 @@ STATUS = RUN / "status.json"  # for `nodeagent status`
 STEPS_SOCKET = RUN / "steps.sock"  # where the agent reports the state of its steps
 PLAN_SOCKET = RUN / "plan.sock"  # where it reports what they would change
 LOCK = RUN / "lock"  # locked during a round
-ALIVE = RUN / "alive"  # locked by the agent as long as it runs
+AGENT_LOCK = RUN / "alive"  # locked by the agent as long as it runs
 SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while SNAPSHOTS is updated
 BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is updated
 BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
@@ -188,7 +188,9 @@ REBOOT_REQUESTED = RUN / "reboot-asked"
 # that takes effect only with a restart or reload, so that this still happens after a kill.
 
 ENGINE_RESTART_PENDING = RUN / "engine-restart-pending"
-PORT_PENDING = RUN / "engine-port-pending"  # the port's files have changed, and are not loaded
+ENGINE_PORT_PENDING = (
+    RUN / "engine-port-pending"
+)  # the port's files have changed, and are not loaded
 CONSUL_RELOAD_PENDING = RUN / "consul-reload-pending"
 CONSUL_DROP_IN_PENDING = RUN / "consul-drop-in-unread"  # systemd has not read the changed file
 CONSUL_RESTART_PENDING = RUN / "consul-restart-pending"
@@ -201,8 +203,8 @@ RESOLVED_RESTART_PENDING = RUN / "resolved-restart-pending"
 
 OPTIONS_CANDIDATE = RUN / "daemon.json.candidate"  # validated by dockerd before it is used
 ENGINE_RAN = RUN / "engine-ran"  # the options with which the Engine has started
-STORE_READY = RUN / "engine-store-ready"  # Consul has the Engine's token
-STORE_MISSED = RUN / "engine-store-missed"  # the Engine started without its cluster store
+CLUSTER_STORE_READY = RUN / "engine-store-ready"  # Consul has the Engine's token
+CLUSTER_STORE_MISSED = RUN / "engine-store-missed"  # the Engine started without its cluster store
 # The last start of the Engine after which its containers were checked.
 STOPPED_CONTAINERS_CHECKED = RUN / "stranded-seen"
 

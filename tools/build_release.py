@@ -71,7 +71,7 @@ def dependencies(machine: str) -> Path:
         platforms,
         UNUSED.pattern,
         SOURCE_ONLY,
-        inspect.getsource(on_some),
+        inspect.getsource(conditional_requirements),
     ]
     recipe = json.dumps(parts)
     site = BUILD / "release" / hashlib.sha256(recipe.encode()).hexdigest()[:12]
@@ -94,14 +94,16 @@ def dependencies(machine: str) -> Path:
         for version in PYTHONS:
             wheels = Path(scratch, version)
             download = ["download", "--quiet", "--no-deps", f"--dest={wheels}", *binary]
-            pip(*download, f"--python-version={version}", *pinned, *on_some(chosen))
+            pip(
+                *download, f"--python-version={version}", *pinned, *conditional_requirements(chosen)
+            )
             for wheel in sorted(wheels.glob("*.whl")):
                 unpack(wheel, whole)
         whole.rename(site)
     return site
 
 
-def on_some(chosen: Iterable[Mapping[str, Any]]) -> list[str]:
+def conditional_requirements(chosen: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return what the packages require on only some of PYTHONS.
 
     pip would evaluate these environment markers for the Python that it runs on.

@@ -67,7 +67,7 @@ class ArtifactServer:
     def _server_address(self) -> str:
         """Return this node's cluster address; "" if it is not a server."""
         try:
-            record = identity.Record.parse(self.files.read(paths.IDENTITY) or "{}")
+            record = identity.IdentityRecord.parse(self.files.read(paths.IDENTITY) or "{}")
         except (HostError, ValueError, TypeError, KeyError):
             return ""  # there is no record yet, or the step `identity` says what is wrong
         return record.address if record.role == "server" else ""

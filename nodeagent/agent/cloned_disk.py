@@ -30,14 +30,14 @@ from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.node import data_disks, identity, node_spec
-from nodeagent.steps.node.identity import Record
+from nodeagent.steps.node.identity import IdentityRecord
 from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
 
 # The quarantine directory for state outside paths.STATE. It is a plain directory next to that
 # state, so the state stays on its file system, where a rename is atomic.
-BESIDE = "nodeagent-aside"
+QUARANTINE_DIRECTORY_NAME = "nodeagent-aside"
 
 # What is quarantined, in this order. The identity record comes last, so that the next run completes
 # one that was killed. The Engine's networks, images, volumes and containers are the owner's, and
@@ -85,12 +85,12 @@ def observe(spec: NodeSpec, host: Host) -> BootState:
     possible_moves = _quarantine_moves(data_root, _next_quarantine_number(host))
     moves = [move for move in possible_moves if host.files.exists(move.path)]
     return BootState(
-        machine=identity.look(spec, host),
+        machine=identity.observe_without_daemons(spec, host),
         data_root=data_root,
         moves=tuple(moves),
         swarm=host.files.read(data_root / mode.SWARM_STATE),
         is_manager=host.files.exists(data_root / "swarm/raft"),
-        disk_problem=data_disks.find_trouble(data_disks.observe(host)),
+        disk_problem=data_disks.check_missing_disks(data_disks.observe(host)),
     )
 
 
@@ -107,9 +107,9 @@ def _quarantine_moves(data_root: Path, number: str) -> Iterator[MoveFile]:
     for path in _IN_STATE:
         yield MoveFile(path, quarantine / path.relative_to(paths.STATE))
     for name in _IN_DATA_ROOT:
-        yield MoveFile(data_root / name, data_root / BESIDE / number / name)
+        yield MoveFile(data_root / name, data_root / QUARANTINE_DIRECTORY_NAME / number / name)
     for path in _IN_ETC:
-        yield MoveFile(path, path.parent / BESIDE / number / path.name)
+        yield MoveFile(path, path.parent / QUARANTINE_DIRECTORY_NAME / number / path.name)
     yield MoveFile(paths.IDENTITY, quarantine / paths.IDENTITY.name)
 
 
@@ -118,7 +118,7 @@ def diff(spec: NodeSpec, state: BootState) -> Plan:
     machine = state.machine
     try:
         is_copied = machine.copied_from(spec) is not None
-        recorded = Record.parse(machine.recorded or "")
+        recorded = IdentityRecord.parse(machine.recorded or "")
     except (ValueError, TypeError, KeyError):
         # There is no record yet, or it cannot be read: the agent's step `identity` says which.
         return done("no record says which machine this state belongs to")
@@ -126,8 +126,8 @@ def diff(spec: NodeSpec, state: BootState) -> Plan:
         return done("this machine has no name yet")
     if not is_copied:
         return _plan_address_change(state, recorded.address)
-    if machine.running:
-        return wait(f"{' and '.join(machine.running)} to stop")
+    if machine.running_units:
+        return wait(f"{' and '.join(machine.running_units)} to stop")
     if state.disk_problem is None:
         return change(*state.moves)
     first_moves = [move for move in state.moves if move.path not in _LAST]
@@ -138,7 +138,7 @@ def _plan_address_change(state: BootState, old_address: str) -> Plan:
     """Replace a worker's old address by the new one in its Engine's Swarm state."""
     new_address = state.machine.address
     has_moved = old_address and new_address and old_address != new_address
-    is_left_alone = state.is_manager or state.machine.running
+    is_left_alone = state.is_manager or state.machine.running_units
     if state.swarm is None or not has_moved or is_left_alone:
         return done("the state on this disk is this machine's")
     # The address occurs alone or with a port: "10.10.0.21", "10.10.0.21:2377".
@@ -162,7 +162,7 @@ def prepare(written_spec: Spec, host: Host) -> None:
     spec = NodeSpec(written_spec)  # only its address is needed here, and only if it can be had
     paused = pause.read(host.files)
     if paused:
-        machine = identity.look(spec, host)
+        machine = identity.observe_without_daemons(spec, host)
         if not identity.is_copied(spec, machine):
             log.warning("%s: nothing is checked", paused)
             return

@@ -55,7 +55,7 @@ class HealthReports:
             return  # Consul is known not to answer
         try:
             registered = self.host.consul.services()
-            for name, health in zip(node_registration.VOUCHED, healths, strict=True):
+            for name, health in zip(node_registration.TTL_CHECKED_SERVICES, healths, strict=True):
                 service = service_id(name)
                 if service in registered:
                     self.host.consul.update_ttl_check(service, health, cycle.message)

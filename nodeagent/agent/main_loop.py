@@ -35,7 +35,7 @@ from nodeagent.steps.node.identity import former_name, recorded_role
 
 log = logging.getLogger(__name__)
 
-SETTLED_S = 30.0  # between rounds when nothing is pending, unless there is an event
+IDLE_INTERVAL_S = 30.0  # between rounds when nothing is pending, unless there is an event
 STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
 WATCHDOG_INTERVAL_S = 10.0  # the watchdog allows 60 s
 RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resumed
@@ -44,7 +44,7 @@ RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resume
 # has waited. So the end of the wait is noticed at most 5 % late, and a wait of hours costs little.
 BACKOFF_FACTOR = 0.05
 MIN_RETRY_S = 0.05
-LONGEST_S = 5.0
+MAX_RETRY_S = 5.0
 # The interval is at least three times as long as a round, because what the node waits for may need
 # the same processor.
 IDLE_FACTOR = 3
@@ -157,7 +157,7 @@ class Loop:
         Consul is updated earlier, while the round holds its lock.
         """
         cause = self._diagnose_if_stuck(cycle, unchanged_s)
-        self.status.settle(cycle, cause)
+        self.status.update_node(cycle, cause)
         self._reports.write_metrics(self.status)
         message = f"{cycle.message}; {cause}" if cause else cycle.message
         self.host.systemd.notify(STATUS=message, WATCHDOG="1")
@@ -173,7 +173,7 @@ class Loop:
 
     def _interval_s(self, cycle: Cycle, unchanged_s: float) -> float:
         """Return how long to sleep before the next round."""
-        interval_s = SETTLED_S
+        interval_s = IDLE_INTERVAL_S
         if cycle.is_pending and not cycle.paused:
             interval_s = _retry_s(unchanged_s, self._round_s)
         return interval_s * self.jitter(0.8, 1.2)
@@ -265,7 +265,7 @@ class Loop:
         cached = self._cached.results(spec, began)
         cycle = self._run_steps(spec, self.steps, cached)
         ended = clock.monotonic()
-        expires = self._cached.expires if cached else ended + LONGEST_S
+        expires = self._cached.expires if cached else ended + MAX_RETRY_S
         self._cached = _CachedCycle(expires, spec, cycle)
         # The next round takes as long, unless changes were made in this one, or the next is the
         # first that leaves steps out.
@@ -286,7 +286,7 @@ class Loop:
 
     def _report_step(self, result: StepResult) -> None:
         """Pass a step's new result to the status file, the timeline and systemd."""
-        self.status.update(result)
+        self.status.update_step(result)
         if self.timeline:
             self.timeline.record_step(result)
         if result.state == "changing":
@@ -323,4 +323,4 @@ def _is_cacheable(result: StepResult) -> bool:
 def _retry_s(waited_s: float, round_s: float) -> float:
     """Return the interval before the next round of a node that has waited for `waited_s`."""
     interval_s = max(MIN_RETRY_S, BACKOFF_FACTOR * waited_s, IDLE_FACTOR * round_s)
-    return min(interval_s, LONGEST_S)
+    return min(interval_s, MAX_RETRY_S)

@@ -40,7 +40,7 @@ START = (
 )
 Status = Mapping[str, Any]  # docs/status.schema.json describes it
 Listener = Callable[[Status, float], None]  # gets the body, and s since the agent began
-MARKS = {  # what is printed for each state of a step
+STATE_SYMBOLS = {  # what is printed for each state of a step
     "done": "ok",
     "changing": "..",
     "waiting": "..",
@@ -92,7 +92,7 @@ class StatusFile:
             "diagnosis": "",
         }
 
-    def update(self, result: StepResult) -> None:
+    def update_step(self, result: StepResult) -> None:
         """Record one step's result, and write the file if that changes it."""
         step = self._steps.setdefault(result.name, {"began_s": None, "done_s": None})
         now_s = self._elapsed_s()
@@ -106,7 +106,7 @@ class StatusFile:
         step["code"] = result.code
         self.write()
 
-    def settle(self, cycle: Cycle, diagnosis: str = "") -> None:
+    def update_node(self, cycle: Cycle, diagnosis: str = "") -> None:
         """Record the state of the whole node after a cycle, and the cause from `diagnose`."""
         self.diagnosis = diagnosis
         state = _node_state_name(cycle)
@@ -136,7 +136,7 @@ class StatusFile:
         for name in self._steps.keys() - shown_steps:
             del self._steps[name]
         for result in transient.values():
-            self.update(result)
+            self.update_step(result)
 
     def _elapsed_s(self) -> float:
         return round(self.clock.monotonic() - self._began, 3)
@@ -212,7 +212,7 @@ def _is_alive(files: Files, pid: int) -> bool:
     """
     has_process = files.exists(Path("/proc") / str(pid))
     try:
-        return has_process and files.is_held(paths.ALIVE)
+        return has_process and files.is_locked(paths.AGENT_LOCK)
     except HostError:  # the lock is root's, and this is another user
         return has_process
 
@@ -223,21 +223,21 @@ def status_text(status: Status | None, columns: int, *, fix_columns: int | None 
     A fix may be `fix_columns` wide, so that the command in it stays on one line.
     """
     if status is None:
-        return "\n".join(paragraph(f"{NEVER_RAN}; {START}", columns)) + "\n"
+        return "\n".join(wrap_paragraph(f"{NEVER_RAN}; {START}", columns)) + "\n"
     message = _headline(status)
     if not status["is_running"]:
         message = f"nodeagent is not running; its last status was: {message}"
-    lines = paragraph(f"{status['node']}: {message}", columns)
+    lines = wrap_paragraph(f"{status['node']}: {message}", columns)
     for name, step in status["steps"].items():
         lines += _step_lines(name, step, columns, fix_columns or columns)
     if status.get("paused"):
-        lines += paragraph(pause_notice(status["paused"]), columns)
+        lines += wrap_paragraph(pause_notice(status["paused"]), columns)
     if status.get("diagnosis"):
-        lines += paragraph(f"diagnose: {status['diagnosis']}", columns)
+        lines += wrap_paragraph(f"diagnose: {status['diagnosis']}", columns)
     about = status.get("about") or {}
     if about.get("security") == "off":
         warning = "SECURITY IS OFF: nothing in this cluster is encrypted or authenticated"
-        lines += paragraph(warning, columns)
+        lines += wrap_paragraph(warning, columns)
     return "\n".join(lines) + "\n"
 
 
@@ -262,10 +262,10 @@ def _step_lines(name: str, step: Mapping[str, Any], columns: int, fix_columns: i
     time = ""
     if step["state"] == "done" and step["done_s"] is not None:
         time = f"{step['done_s']:.1f} s"
-    head = f"  {MARKS[step['state']]:2}  {name:9} "
-    lines = wrapped(head, step["sentence"], time, columns)
+    head = f"  {STATE_SYMBOLS[step['state']]:2}  {name:9} "
+    lines = wrap_row(head, step["sentence"], time, columns)
     if step["fix"]:
-        lines += wrapped(" " * len(head), f"fix: {step['fix']}", "", fix_columns)
+        lines += wrap_row(" " * len(head), f"fix: {step['fix']}", "", fix_columns)
     return lines
 
 
@@ -274,7 +274,7 @@ def pause_notice(paused: str) -> str:
     return f"NOTHING IS CHANGED HERE: {paused}; sudo nodeagent resume"
 
 
-def sentence_of(status: Status | None) -> str:
+def status_line(status: Status | None) -> str:
     """Return this node's status in one line, from what `read_status` returned."""
     if status is None:
         return NEVER_RAN
@@ -283,7 +283,7 @@ def sentence_of(status: Status | None) -> str:
     return str(status["sentence"])
 
 
-def wrapped(head: str, message: str, tail: str, columns: int) -> list[str]:
+def wrap_row(head: str, message: str, tail: str, columns: int) -> list[str]:
     """Return the lines of a table row: `head`, the wrapped message, `tail` at the right edge."""
     tail_width = 9 if tail else 0
     width = max(columns - len(head) - tail_width, 20)
@@ -293,7 +293,7 @@ def wrapped(head: str, message: str, tail: str, columns: int) -> list[str]:
     return [first_line.rstrip(), *(indent + line for line in rest)]
 
 
-def paragraph(message: str, columns: int) -> list[str]:
+def wrap_paragraph(message: str, columns: int) -> list[str]:
     """Wrap a message into lines, of which all but the first are indented."""
     width = max(columns - 2, 20)
     first, *rest = _fill(message, width)
@@ -335,14 +335,14 @@ def plan_text(
     """
     lines = []
     if paused:
-        lines += paragraph(pause_notice(paused), columns)
+        lines += wrap_paragraph(pause_notice(paused), columns)
     for row in rows:
         head = f"  {row['name']:9} "
         for message in _plan_messages(row):
-            lines += wrapped(head, message, "", columns)
+            lines += wrap_row(head, message, "", columns)
             head = " " * len(head)  # only the first message has the step's name
         if row["is_known"] and row["blocked"]:
-            lines += wrapped(head, f"fix: {row['fix']}", "", fix_columns or columns)
+            lines += wrap_row(head, f"fix: {row['fix']}", "", fix_columns or columns)
     return "\n".join(lines) + "\n"
 
 
@@ -368,7 +368,7 @@ def plan_json(rows: Iterable[JsonObject], paused: str = "") -> JsonObject:
     return {"schema_version": SCHEMA_VERSION, "paused": paused, "steps": steps}
 
 
-class Lines:
+class ProgressPrinter:
     """A listener that prints a line whenever a step's state or message changes."""
 
     def __init__(self, out: TextIO) -> None:
@@ -383,7 +383,7 @@ class Lines:
             if is_printed or state == "held":
                 continue
             self._printed[name] = (state, message)
-            line = f"{elapsed_s:6.1f} s  {MARKS[state]:2}  {name:9} {message}"
+            line = f"{elapsed_s:6.1f} s  {STATE_SYMBOLS[state]:2}  {name:9} {message}"
             print(line, file=self._out, flush=True)
 
 

@@ -15,21 +15,21 @@ from nodeagent.steps.consul import step as consul
 from nodeagent.steps.engine import rolling_restart
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.node import dns, identity, kernel, metadata_block
-from nodeagent.steps.node.adoption import deferred
+from nodeagent.steps.node.adoption import defer_while_as_found
 from nodeagent.steps.node.wait_for_packages import after_packages
 from nodeagent.steps.swarm import manage_members, node_labels
 from nodeagent.steps.swarm import step as swarm
 
 STEPS: tuple[AnyStep, ...] = (
     identity.STEP,
-    deferred(kernel.STEP),
+    defer_while_as_found(kernel.STEP),
     secret_files.STEP,
-    deferred(dns.STEP),
+    defer_while_as_found(dns.STEP),
     consul.STEP,
     engine_port.STEP,
-    after_packages(deferred(engine.STEP, engine.as_found)),
+    after_packages(defer_while_as_found(engine.STEP, engine.diff_as_found)),
     quorum.STEP,
-    deferred(metadata_block.STEP, metadata_block.as_found),
+    defer_while_as_found(metadata_block.STEP, metadata_block.diff_as_found),
     after_packages(ports.STEP),
     acl.STEP,
     engine_credentials.STEP,
@@ -38,7 +38,7 @@ STEPS: tuple[AnyStep, ...] = (
     manage_members.STEP,
     node_labels.STEP,
     drain.STEP,
-    deferred(rolling_restart.STEP),
+    defer_while_as_found(rolling_restart.STEP),
     after_packages(updates.STEP),
     image_gc.STEP,
 )

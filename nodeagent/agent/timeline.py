@@ -31,7 +31,7 @@ MAX_BOOTS = 5
 MAX_PHASES = 25  # of a step; the last one then stands for all that follow
 SHORT_CHANGE_S = 0.1  # a change that took less is counted as part of the next one
 MAX_MESSAGE_LENGTH = 160  # characters that are kept of a message
-LONG_SHARE = 0.01  # of a boot's time; shorter phases are left out of the summary in Consul
+MIN_PHASE_SHARE = 0.01  # of a boot's time; shorter phases are left out of the summary in Consul
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class Boot:
 
     def _is_long(self, phase: Phase) -> bool:
         ended_s = phase.ended_s or self.last_s
-        return ended_s - phase.began_s >= LONG_SHARE * self.last_s
+        return ended_s - phase.began_s >= MIN_PHASE_SHARE * self.last_s
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
-from nodeagent.spec.engine_options import Options, Record
+from nodeagent.spec.engine_options import EngineOptionsRecord, Options
 from nodeagent.steps.classic import membership
 from nodeagent.steps.swarm import mode
 
@@ -41,22 +41,24 @@ def prepare(host: Host) -> None:
     record_text = host.files.read(paths.ENGINE_RECORD)
     try:
         present = engine_options.parse(daemon_json)
-        record = Record.parse(record_text)
+        record = EngineOptionsRecord.parse(record_text)
     except ValueError as error:
         raise HostError("read", paths.DAEMON_JSON, error) from error
-    if present.get("cluster-store") != engine_options.STORE_URL:
+    if present.get("cluster-store") != engine_options.CLUSTER_STORE_URL:
         return
-    reason = mode.why_not(host)
+    reason = mode.why_not_classic(host)
     if reason:
         _remove_store_options(host, present, record, reason)
     else:
         _wait_for_quorum(host)
 
 
-def _remove_store_options(host: Host, present: Options, record: Record, reason: str) -> None:
+def _remove_store_options(
+    host: Host, present: Options, record: EngineOptionsRecord, reason: str
+) -> None:
     """Remove the store options that nodeagent wrote to daemon.json, unless the node is paused."""
     ours: list[str] = []
-    for key in engine_options.STORE:
+    for key in engine_options.CLUSTER_STORE_OPTIONS:
         value = present.get(key)
         if record.is_ours(key, value):
             ours.append(key)
@@ -79,15 +81,15 @@ def _wait_for_quorum(host: Host) -> None:
     """
     for _ in polling.attempts(host.clock, interval_s=RETRY_S, timeout_s=QUORUM_TIMEOUT_S):
         if _has_quorum(host):
-            host.files.remove(paths.STORE_MISSED)  # an earlier start may have timed out
+            host.files.remove(paths.CLUSTER_STORE_MISSED)  # an earlier start may have timed out
             return
     log.warning("the Engine starts without its store: Consul has no quorum")
-    host.files.write(paths.STORE_MISSED, "", 0o600)
+    host.files.write(paths.CLUSTER_STORE_MISSED, "", 0o600)
 
 
 def _has_quorum(host: Host) -> bool:
     try:
-        host.consul.get(membership.LEADER)  # consistent: only a leader with a quorum answers
+        host.consul.get(membership.LEADER_KEY)  # consistent: only a leader with a quorum answers
     except HostError:
         return False
     return True

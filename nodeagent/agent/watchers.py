@@ -49,7 +49,7 @@ def watch(
         with contextlib.suppress(HostError):  # dockerd cannot be read: the timer has to do
             is_classic = mode.decide(spec, host).is_classic
         if is_classic:
-            host.consul.watch(membership.LEADER, wake, stop)
+            host.consul.watch(membership.LEADER_KEY, wake, stop)
 
     def on_containers() -> None:
         host.system_engine.watch(wake, stop)

@@ -19,7 +19,7 @@ from nodeagent.commands.bootstrap import (
     read_machine_list,
     running_release_file,
 )
-from nodeagent.commands.common import make_loop, need_root
+from nodeagent.commands.common import make_loop, require_root
 from nodeagent.commands.drain import make_drain_client, say
 from nodeagent.errors import Exit, UsageError
 
@@ -60,7 +60,7 @@ def run(arguments: argparse.Namespace) -> int:
             raise UsageError("over SSH, it is: nodeagent adopt NAME MANAGER [--plan]")
         return _run_over_ssh(arguments)
     if arguments.options or arguments.as_found:
-        need_root("adopt")
+        require_root("adopt")
         from nodeagent.machine.adapters.local_host import local_host
         from nodeagent.operations.adoption.on_node import Autolock
 
@@ -120,7 +120,7 @@ def _print_paragraph(paragraph: str) -> None:
 
 def _adopt_this_machine(arguments: argparse.Namespace) -> int:
     """Record the adoption, and install: the agent does the rest."""
-    need_root("adopt")
+    require_root("adopt")
     os.umask(0o022)  # as `install`
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.adoption import on_node
@@ -129,7 +129,7 @@ def _adopt_this_machine(arguments: argparse.Namespace) -> int:
 
     host = local_host()
     node = spec.load(arguments.spec_file, spec.Spec)
-    adoption = on_node.adoption_of(node, host)
+    adoption = on_node.adoption_record(node, host)
     _print_paragraph(
         f"This machine becomes a {node.role} of cluster {node.cluster} at {adoption.address}, and "
         "gets nodeagent and a Consul. Its Engine, with its options and its role in the Swarm, "
@@ -156,10 +156,12 @@ def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
 
     def converge() -> Cycle:
         arguments = argparse.Namespace(spec=paths.SPEC, verb="adopt")
-        return make_loop(arguments, status.Lines(sys.stdout)).run(is_finished, READY_TIMEOUT_S)
+        return make_loop(arguments, status.ProgressPrinter(sys.stdout)).run(
+            is_finished, READY_TIMEOUT_S
+        )
 
     pause.refuse_if_paused(autolock.host.files)
-    on_node.switch(make_drain_client(), converge, say, is_as_found=is_as_found)
+    on_node.switch_options(make_drain_client(), converge, say, is_as_found=is_as_found)
 
 
 def prepare_for_reset(autolock: Autolock) -> None:

@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 from nodeagent.commands.arguments import add_spec_option, add_verb, seconds
-from nodeagent.commands.common import exit_code, is_final, make_loop, need_root
+from nodeagent.commands.common import exit_code, is_final, make_loop, require_root
 
 
 def add_to(verbs: Any) -> None:
@@ -36,11 +36,11 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises RefusedError when the node is paused.
     """
-    need_root("apply")
+    require_root("apply")
     from nodeagent.agent import status
     from nodeagent.converge import pause
 
-    loop = make_loop(arguments, status.Lines(sys.stdout))
+    loop = make_loop(arguments, status.ProgressPrinter(sys.stdout))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
     plural = "" if loop.changes_made == 1 else "s"

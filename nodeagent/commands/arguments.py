@@ -5,14 +5,22 @@ from __future__ import annotations
 import argparse
 import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from nodeagent import paths
 from nodeagent.commands.verbs import VERBS
 
 Run = Callable[[argparse.Namespace], int]  # runs a verb and returns its exit code
+
+
+class FormerOption(NamedTuple):
+    """The name that an option had in an earlier release, and that still works."""
+
+    name: str
+    shortest_abbreviation: str  # that was unambiguous in that release
+    current_name: str
 
 
 class Parser(argparse.ArgumentParser):
@@ -21,6 +29,24 @@ class Parser(argparse.ArgumentParser):
     argparse would list all that are allowed there. As with argparse, a mistake ends the program
     with exit code 2.
     """
+
+    former_options: Sequence[FormerOption] = ()
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Replace the former names of options first.
+
+        As hidden options they would appear in error messages, and make abbreviations ambiguous.
+        """
+        if self.former_options:
+            args = [self._with_current_name(word) for word in args]
+        return super().parse_known_args(args, namespace)
+
+    def _with_current_name(self, word: str) -> str:
+        typed, equals, value = word.partition("=")
+        for option in self.former_options:
+            if option.name.startswith(typed) and typed.startswith(option.shortest_abbreviation):
+                return f"{option.current_name}{equals}{value}"
+        return word
 
     def error(self, message: str) -> NoReturn:
         import difflib  # only a mistake needs it
@@ -35,9 +61,7 @@ class Parser(argparse.ArgumentParser):
         super().error(f"{message}; see {self.prog} --help")
 
 
-def add_verb(
-    verbs: Any, name: str, run: Run | None, *, example: str, about: str = ""
-) -> argparse.ArgumentParser:
+def add_verb(verbs: Any, name: str, run: Run | None, *, example: str, about: str = "") -> Parser:
     """Add a verb to what `add_subparsers` returned, and return its parser, for its options.
 
     `run` gets the parsed arguments and returns the exit code; None for a verb that has verbs of its
@@ -45,7 +69,7 @@ def add_verb(
     describes a sub-verb; commands/verbs.py has the descriptions of the top-level verbs.
     """
     about = about or VERBS[name].about
-    parser: argparse.ArgumentParser = verbs.add_parser(
+    parser: Parser = verbs.add_parser(
         name,
         help=about,
         description=f"{about[0].upper()}{about[1:]}.",

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.arguments import FormerOption, add_verb
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.machine import records
 
 if TYPE_CHECKING:
     from nodeagent.features.backups.contents import Backup
     from nodeagent.features.backups.job import BackupJob
-    from nodeagent.features.backups.restore_source import Source
+    from nodeagent.features.backups.restore_source import RestoreSource
 
 NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
 RETRY_S = 0.2
@@ -37,10 +37,8 @@ def add_to(verbs: Any) -> None:
         "create a service, secret, config or network again that has been removed; from FILE, or "
         "from the newest backup that has it"
     )
-    restore_object = actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
-    # A hidden alias, which can be abbreviated like any option. With `add_argument`, argparse would
-    # name it in error messages even if its help is suppressed.
-    parser._option_string_actions["--bring-back"] = restore_object
+    actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
+    parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
     about = "write the files of backups.before to this directory; from FILE, or the newest backup"
     actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)
     actions.add_argument("--json", action="store_true", help="the list as JSON")
@@ -65,7 +63,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def local_backup_job() -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
-    need_root("backup")
+    require_root("backup")
     from nodeagent.features.backups.job import BackupJob
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.local_host import local_host
@@ -133,8 +131,8 @@ def _restore_object(arguments: argparse.Namespace) -> None:
     if not job.spec.is_server:
         raise RefusedError("only a server can change the Swarm: run it on one")
     for backup in _readable_backups(arguments):
-        if name in backup.named(kind) or arguments.file is not None:
-            restore_object.bring_back(kind, name, backup, job.tools, print)
+        if name in backup.objects_by_name(kind) or arguments.file is not None:
+            restore_object.create_from_backup(kind, name, backup, job.tools, print)
             return
     raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
 
@@ -157,7 +155,7 @@ def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
             arguments.file
         )
         return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
-    need_root("backup")
+    require_root("backup")
     names = retention.backup_names(files.names(paths.BACKUPS))
     if not names:
         raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
@@ -175,14 +173,14 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
     files, pki = LocalFiles(), LocalPki()
     secrets_file = arguments.secrets_file
     if secrets_file is None and files.exists(paths.SECRETS):
-        need_root("backup")
+        require_root("backup")
         if secrets.has_cluster_key(files.read(paths.SECRETS) or ""):
             secrets_file = paths.SECRETS
     keys = secrets.load(secrets_file, "server", files, pki) if secrets_file else None
-    return contents.read(LocalBackupTools(), path, contents.key_of(keys, pki), into)
+    return contents.read(LocalBackupTools(), path, contents.encryption_key(keys, pki), into)
 
 
-def open_source(path: Path, cluster: str, secrets_file: Path | None) -> Source:
+def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
     """Open the backup that a cluster is to be restored from, and describe it on stderr."""
     from nodeagent.features.backups import contents, restore_source
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
@@ -192,7 +190,7 @@ def open_source(path: Path, cluster: str, secrets_file: Path | None) -> Source:
     files = LocalFiles()
     if not files.exists(path):
         raise UsageError(f"there is no file {path}: name a backup of the cluster")
-    opened = restore_source.open_here(
+    opened = restore_source.open_local_file(
         path, cluster, secrets_file, LocalBackupTools(), files, LocalPki()
     )
     _print_wrapped(contents.describe(opened.backup), sys.stderr)
@@ -201,9 +199,9 @@ def open_source(path: Path, cluster: str, secrets_file: Path | None) -> Source:
 
 def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
     """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
-    from nodeagent.agent.status import columns, paragraph
+    from nodeagent.agent.status import columns, wrap_paragraph
     from nodeagent.machine.terminal_text import one_line
 
     for line in lines:
         is_row = line.startswith(" ")
-        print(line if is_row else "\n".join(paragraph(one_line(line), columns())), file=file)
+        print(line if is_row else "\n".join(wrap_paragraph(one_line(line), columns())), file=file)

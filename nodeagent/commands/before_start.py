@@ -11,7 +11,7 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.arguments import add_spec_option, add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit
 
 
@@ -33,7 +33,7 @@ def add_to(verbs: Any) -> None:
 
 def run_before_engine(_arguments: argparse.Namespace) -> int:
     """Return 0 when the Engine may start; it is delayed by a minute at most."""
-    need_root("before-engine")
+    require_root("before-engine")
     from nodeagent.agent import wait_for_cluster_store
     from nodeagent.machine.adapters.local_host import local_host
 
@@ -43,7 +43,7 @@ def run_before_engine(_arguments: argparse.Namespace) -> int:
 
 def run_before_daemons(arguments: argparse.Namespace) -> int:
     """Return 0 when the daemons will find no other machine's state; else raises HostError."""
-    need_root("before-daemons")
+    require_root("before-daemons")
     from nodeagent.agent import cloned_disk
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.spec import spec

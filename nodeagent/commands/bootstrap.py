@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.backup import open_source
+from nodeagent.commands.backup import open_restore_source
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def run(arguments: argparse.Namespace) -> int:
     source = None
     if arguments.restore is not None:
         secrets_file = Path(arguments.name, cluster_files.SECRETS_FILE_NAME)
-        source = open_source(arguments.restore, arguments.name, secrets_file)
+        source = open_restore_source(arguments.restore, arguments.name, secrets_file)
     request = BootstrapRequest(arguments.name, targets, program, arguments.may_be_open, source)
     written_files = make_bootstrap(request.directory).run(request)
     user_data = " and ".join(str(file) for file in written_files)
@@ -84,12 +84,12 @@ def check_cluster_name(name: str) -> None:
 
 def read_machine_list(file: Path) -> str:
     """Return the text of a list of machines; raises UsageError."""
-    from nodeagent.machine.adapters.input_file import decode, name_of, read
+    from nodeagent.machine.adapters.input_file import decode, display_name, read
 
     try:
         return decode(read(file))
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"{name_of(file)} cannot be read: {error}") from error
+        raise UsageError(f"{display_name(file)} cannot be read: {error}") from error
 
 
 def make_bootstrap(directory: Path) -> Bootstrap:

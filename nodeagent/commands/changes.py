@@ -11,8 +11,8 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.arguments import FormerOption, add_verb
+from nodeagent.commands.common import require_root
 from nodeagent.commands.record_baseline import make_context, record_under_lock
 from nodeagent.errors import Exit, HostError, UsageError
 
@@ -26,12 +26,10 @@ NO_SNAPSHOT_HINT = (
     "the agent takes the first snapshot when the node has been ready for two minutes; "
     "`nodeagent changes --record-baseline` takes one now"
 )
-#: The names that options had in earlier releases, each with its shortest abbreviation there and
-#: today's name. They still work, and no help, completion or error message shows them.
 FORMER_OPTIONS = (
-    ("--take-back", "--t", "--revert"),
-    ("--remember", "--r", "--record-baseline"),
-    ("--sketch", "--sk", "--digest"),
+    FormerOption("--take-back", "--t", "--revert"),
+    FormerOption("--remember", "--r", "--record-baseline"),
+    FormerOption("--sketch", "--sk", "--digest"),
 )
 
 
@@ -58,30 +56,7 @@ def add_to(verbs: Any) -> None:
     exclusive.add_argument(
         "--revert", type=Path, metavar="FILE", help="restore a file below /etc to what it was"
     )
-    _accept_former_options(verb)
-
-
-def _accept_former_options(verb: Any) -> None:
-    """Have the verb's parser replace FORMER_OPTIONS by today's names before it parses.
-
-    As hidden options of argparse they would appear in its error messages, and `--r` and `--re`
-    would be ambiguous.
-    """
-    parse_known_args = verb.parse_known_args
-
-    def parse_with_current_options(words: list[str], namespace: Any = None) -> Any:
-        return parse_known_args([_with_current_option(word) for word in words], namespace)
-
-    verb.parse_known_args = parse_with_current_options
-
-
-def _with_current_option(word: str) -> str:
-    """Replace a former option in a word, even if it is abbreviated or followed by `=VALUE`."""
-    typed, equals, value = word.partition("=")
-    for former, shortest, current in FORMER_OPTIONS:
-        if typed.startswith(shortest) and former.startswith(typed):
-            return f"{current}{equals}{value}"
-    return word
+    verb.former_options = FORMER_OPTIONS
 
 
 def add_like_option(parser: Any) -> None:
@@ -118,9 +93,9 @@ def read_digest(path: Path) -> BaselineDigest:
         digest = BaselineDigest.parse(input_file.decode(input_file.read(path)))
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
-        raise UsageError(f"{input_file.name_of(path)}: {reason}") from error
+        raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
     if digest is None:
-        raise UsageError(f"{input_file.name_of(path)}: is not what `changes --digest` prints")
+        raise UsageError(f"{input_file.display_name(path)}: is not what `changes --digest` prints")
     return digest
 
 
@@ -129,7 +104,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises HostError where there is nothing to compare with.
     """
-    need_root("changes")
+    require_root("changes")
     if arguments.record_baseline:
         return _accept_as_baseline()
     context = make_context(peer=read_digest(arguments.like) if arguments.like else None)
@@ -158,7 +133,7 @@ def _own_digest(context: Context) -> str:
     from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
     from nodeagent.diagnose.facts import baseline_diff
 
-    baseline = context.once(baseline_diff.find_baseline)
+    baseline = context.cached(baseline_diff.find_baseline)
     if not baseline.at or baseline.peer:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return BaselineDigest(
@@ -172,12 +147,12 @@ def _revert(context: Context, path: Path, since: float | None) -> str:
     from nodeagent.diagnose.facts import baseline_diff
     from nodeagent.machine.adapters.local_host import local_host
 
-    history = context.once(baseline_diff.load_history)
+    history = context.cached(baseline_diff.load_history)
     at = since or history.healthy_at
     if not at or not history.latest:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return revert_file(
-        local_host(), path, history.as_of(at), context.once(baseline_diff.current_snapshot)
+        local_host(), path, history.as_of(at), context.cached(baseline_diff.current_snapshot)
     )
 
 

@@ -15,19 +15,19 @@ if TYPE_CHECKING:
     from nodeagent.agent import main_loop, status
     from nodeagent.converge.cycle import Cycle
     from nodeagent.converge.plan import AnyStep
-    from nodeagent.machine.adapters.steps_socket import Tell
+    from nodeagent.machine.adapters.steps_socket import StepCallback
     from nodeagent.machine.model import JsonObject
     from nodeagent.machine.protocols import Host
     from nodeagent.spec.spec import NodeSpec
 
 
-def need_root(verb: str) -> None:
+def require_root(verb: str) -> None:
     """Raise NotRootError, with the `sudo` command to use, unless this process is root."""
     if os.geteuid() != 0:
         raise NotRootError(f"{verb} needs root: sudo nodeagent {verb}")
 
 
-def need_spec_file(arguments: argparse.Namespace) -> None:
+def require_spec_file(arguments: argparse.Namespace) -> None:
     """Raise UsageError if the spec is to come from standard input."""
     from nodeagent.machine.adapters.input_file import STANDARD_INPUT
 
@@ -51,7 +51,7 @@ def make_loop(
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.leave import leave_cluster
 
-    need_spec_file(arguments)
+    require_spec_file(arguments)
     is_whole_node = not steps
     steps = steps or STEPS
     host = local_host()
@@ -82,7 +82,7 @@ def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     return STEPS
 
 
-def ask_steps(report: Tell) -> None:
+def query_step_states(report: StepCallback) -> None:
     """Report each step's present state, and change nothing; raises SpecError for an invalid spec.
 
     The running agent is queried first, which is quicker. If its answer is incomplete, this process
@@ -97,11 +97,11 @@ def ask_steps(report: Tell) -> None:
             reported.add(step["name"])
             report(step)
 
-    if not steps_socket.ask(paths.STEPS_SOCKET, report_once):
-        look_at_steps(report_once)
+    if not steps_socket.query(paths.STEPS_SOCKET, report_once):
+        observe_step_states(report_once)
 
 
-def look_at_steps(report: Tell) -> None:
+def observe_step_states(report: StepCallback) -> None:
     """Observe each step in this process, which may be the agent's, and report its state.
 
     The first result may be for `install`, which is not one of the agent's steps: it reports that

@@ -130,9 +130,9 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
     Return the last facts, their verdict, and how many seconds both took. While it waits, each new
     verdict is a line on standard error.
     """
-    from nodeagent.commands.common import ask_steps
+    from nodeagent.commands.common import query_step_states
     from nodeagent.diagnose import report, run_checks
-    from nodeagent.diagnose.concurrent_changes import steady_look
+    from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
     from nodeagent.diagnose.facts import Comparison, Context
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.probes import LocalProbes
@@ -147,7 +147,10 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
         facts = bundled_facts
         if facts is None:
             context = Context(
-                LocalProbes(), is_deep=arguments.deep, ask_steps=ask_steps, comparison=comparison
+                LocalProbes(),
+                is_deep=arguments.deep,
+                ask_steps=query_step_states,
+                comparison=comparison,
             )
             facts = run_checks.collect_facts(
                 context, only=arguments.only, wait_for_all=bool(arguments.bundle)
@@ -157,7 +160,9 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
     while True:
         began = time.monotonic()
         facts, verdict = (
-            steady_look(diagnose_once, LocalFiles()) if bundled_facts is None else diagnose_once()
+            diagnose_until_stable(diagnose_once, LocalFiles())
+            if bundled_facts is None
+            else diagnose_once()
         )
         took_s = time.monotonic() - began
         if verdict.outcome == "ok" or time.monotonic() >= deadline:
@@ -187,7 +192,7 @@ def _read_bundle(path: Path) -> Facts:
     except (OSError, ValueError) as error:
         not_a_bundle = f"is not what diagnose --bundle writes ({error})"
         reason = getattr(error, "strerror", not_a_bundle)
-        raise UsageError(f"{input_file.name_of(path)}: {reason}") from error
+        raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
 
 
 def _write_bundle(path: Path, facts: Facts, verdict: Verdict, took_s: float) -> None:
@@ -220,7 +225,7 @@ def _print_verdict(
     sys.stdout.write(text)
 
 
-def cause_of_trouble() -> str:
+def diagnose_for_agent() -> str:
     """Run `diagnose` for the agent, and return its verdict in one line if something is broken.
 
     Returns "" if nothing is broken, if the fault is the agent's own (its status shows that

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb, seconds
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, RefusedError
 
 if TYPE_CHECKING:
-    from nodeagent.features.drain.drain_client import Drainer
+    from nodeagent.features.drain.drain_client import DrainClient
 
 
 def add_to(verbs: Any) -> None:
@@ -40,23 +40,25 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises RefusedError if no server can drain this node.
     """
-    need_root("drain")
+    require_root("drain")
     from nodeagent.steps.records import drain_records
 
-    if arguments.timeout > drain_records.LONGEST_MOVE_S:
-        raise RefusedError(f"--timeout is {drain_records.LONGEST_MOVE_S} at most")
+    if arguments.timeout > drain_records.MAX_MOVE_TIMEOUT_S:
+        raise RefusedError(f"--timeout is {drain_records.MAX_MOVE_TIMEOUT_S} at most")
     drainer = make_drain_client(arguments.node)
     _check_can_drain(drainer)
     if arguments.back:
         return _end_drain(drainer)
-    request = drainer.ask(drain_records.ASKED, int(arguments.timeout), is_forced=arguments.force)
-    answer = drainer.follow(request, say)
+    request = drainer.request_drain(
+        drain_records.MANUAL, int(arguments.timeout), is_forced=arguments.force
+    )
+    answer = drainer.wait_for_drain(request, say)
     node = drainer.node
     if answer.state == "done":
         say(f"{answer.message}; to end that: sudo nodeagent drain --back {node}")
         return Exit.OK
     if answer.state == "stopped":
-        drainer.take_back()
+        drainer.cancel_request()
         say(f"{node} keeps its tasks: {answer.message}")
         say(f"correct that; or: sudo nodeagent drain --force {node}")
         return Exit.BLOCKED
@@ -64,19 +66,19 @@ def run(arguments: argparse.Namespace) -> int:
     return Exit.WAITING
 
 
-def make_drain_client(node: str | None = None) -> Drainer:
+def make_drain_client(node: str | None = None) -> DrainClient:
     """Return the drain client for a node; by default, for this one."""
-    from nodeagent.features.drain.drain_client import Drainer
+    from nodeagent.features.drain.drain_client import DrainClient
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.machine.model import short_name
+    from nodeagent.machine.model import short_hostname
     from nodeagent.spec import spec
 
     host = local_host()
-    name = short_name(node) if node else host.network.hostname()
-    return Drainer(spec.load(paths.SPEC, spec.Spec), host, name)
+    name = short_hostname(node) if node else host.network.hostname()
+    return DrainClient(spec.load(paths.SPEC, spec.Spec), host, name)
 
 
-def _check_can_drain(drainer: Drainer) -> None:
+def _check_can_drain(drainer: DrainClient) -> None:
     """Raise RefusedError unless a server would act on a drain request for this node."""
     from nodeagent.converge import pause
 
@@ -86,20 +88,20 @@ def _check_can_drain(drainer: Drainer) -> None:
         raise RefusedError(f"a worker can drain only itself: run this on {node}, or on a server")
     if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
         raise RefusedError("a classic Swarm moves no containers: start them elsewhere yourself")
-    if not drainer.has_able_server():
+    if not drainer.is_drain_supported():
         raise RefusedError("no server runs that can move tasks: see nodeagent status --cluster")
-    if not drainer.machine() and drainer.request() is None:
+    if not drainer.machine_id() and drainer.current_request() is None:
         raise RefusedError(f"no node {node} runs in this cluster: see nodeagent status --cluster")
 
 
-def _end_drain(drainer: Drainer) -> int:
+def _end_drain(drainer: DrainClient) -> int:
     node = drainer.node
-    if drainer.request() is None:
+    if drainer.current_request() is None:
         say(f"nobody has asked nodeagent to drain {node}; if Docker was asked, on a server:")
         print(f"docker node update --availability active {node}")
         return Exit.OK
-    drainer.take_back()
-    if not drainer.wait_until_back():
+    drainer.cancel_request()
+    if not drainer.wait_until_undrained():
         say(f"waiting for a server to give {node} its availability back")
         return Exit.WAITING
     say(f"{node} has the availability that it had before")

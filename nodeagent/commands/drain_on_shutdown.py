@@ -8,7 +8,7 @@ import sys
 from typing import Any, NoReturn
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.commands.drain import make_drain_client, say
 from nodeagent.errors import Exit
 
@@ -23,23 +23,23 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
-    need_root("going-down")
+    require_root("going-down")
     from nodeagent.features.drain import drain_client
-    from nodeagent.machine.adapters.termination_notices import Notices
+    from nodeagent.machine.adapters.termination_notices import TerminationNoticePoller
     from nodeagent.steps.records import drain_records
 
     drainer = make_drain_client()
     # The agent may not know yet: Google's termination notice comes together with the shutdown.
-    termination = Notices().ask_at_shutdown(with_azure=drainer.spec.is_disposable)
+    termination = TerminationNoticePoller().poll_at_shutdown(with_azure=drainer.spec.is_disposable)
     if termination.reason:
         say(f"the provider takes this machine away: {termination.reason}")
         _exit_after(
             termination.deadline - drainer.host.clock.now() - drain_client.STOP_CONTAINERS_S
         )
     reason = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
-    request = drain_client.announce(drainer, reason, termination.deadline)
+    request = drain_client.request_shutdown_drain(drainer, reason, termination.deadline)
     if request is not None:
-        say(drainer.follow(request, say).message)
+        say(drainer.wait_for_drain(request, say).message)
     return Exit.OK
 
 

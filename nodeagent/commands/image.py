@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, UsageError
 
 
@@ -58,7 +58,7 @@ def add_to(verbs: Any) -> None:
 
 def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
-    need_root("bake")
+    require_root("bake")
     from nodeagent.commands import spec_argument
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import machine_image
@@ -74,7 +74,7 @@ def run_seal(arguments: argparse.Namespace) -> int:
 
     Raises RefusedError where a node or the last copy of a key would be lost, unless `--force`.
     """
-    need_root("seal")
+    require_root("seal")
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import machine_image
 
@@ -88,14 +88,14 @@ def run_verify(arguments: argparse.Namespace) -> int:
 
     An image that is mounted at `--root` is only read: none of its programs is run.
     """
-    need_root("verify-image")
+    require_root("verify-image")
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.provision import machine_image
 
     host = local_host()
     root = arguments.root
     if root is not None:
-        host.files.enter(root)
+        host.files.chroot(root)
     if not host.files.names(Path("/etc")):
         raise UsageError(f"{root} has no /etc: mount the image's root file system there")
     leftovers = [

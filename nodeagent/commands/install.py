@@ -13,7 +13,7 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit
 
 
@@ -40,7 +40,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     The agent is started, and restarted if anything was changed, unless `--no-start`.
     """
-    need_root("install")
+    require_root("install")
     # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody
     # has to be able to read the program.
     os.umask(0o022)

@@ -13,7 +13,7 @@ import time
 from typing import Any
 
 from nodeagent.commands.arguments import add_spec_option, add_verb, seconds
-from nodeagent.commands.common import exit_code, is_final, make_loop, need_root
+from nodeagent.commands.common import exit_code, is_final, make_loop, require_root
 
 
 def add_to(verbs: Any) -> None:
@@ -43,13 +43,15 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises RefusedError when the node is paused.
     """
-    need_root("leave")
+    require_root("leave")
     from nodeagent.agent import status
     from nodeagent.converge import pause
     from nodeagent.operations.leave import leave_cluster
 
-    step = leave_cluster.leave(without_quorum=arguments.without_quorum, attempt=str(time.time_ns()))
-    loop = make_loop(arguments, status.Lines(sys.stdout), steps=(step,))
+    step = leave_cluster.leave_step(
+        without_quorum=arguments.without_quorum, attempt=str(time.time_ns())
+    )
+    loop = make_loop(arguments, status.ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:

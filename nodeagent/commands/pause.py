@@ -11,7 +11,7 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit
 
 
@@ -36,7 +36,7 @@ def run_pause(arguments: argparse.Namespace) -> int:
 
     Raises HostError when a round of the agent does not end in two minutes.
     """
-    need_root("pause")
+    require_root("pause")
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.local_host import local_host
 
@@ -51,7 +51,7 @@ def run_pause(arguments: argparse.Namespace) -> int:
 
 def run_resume(_arguments: argparse.Namespace) -> int:
     """Return 0, also when the node was not paused."""
-    need_root("resume")
+    require_root("resume")
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.local_host import local_host
 

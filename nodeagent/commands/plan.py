@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
-from nodeagent.commands.common import current_steps, need_root
+from nodeagent.commands.common import current_steps, require_root
 from nodeagent.errors import Exit, HostError
 
 if TYPE_CHECKING:
-    from nodeagent.machine.adapters.steps_socket import Tell
+    from nodeagent.machine.adapters.steps_socket import StepCallback
     from nodeagent.machine.model import JsonObject
 
 
@@ -36,7 +36,7 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 3 when a step is blocked, 6 when one could not be observed, else 0."""
-    need_root("plan")
+    require_root("plan")
     from nodeagent.agent import status
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.files import LocalFiles
@@ -64,14 +64,14 @@ def _query_plans(spec_path: Path) -> list[JsonObject]:
     from nodeagent.machine.adapters import steps_socket
 
     plans: list[JsonObject] = []
-    if spec_path == paths.SPEC and steps_socket.ask(paths.PLAN_SOCKET, plans.append):
+    if spec_path == paths.SPEC and steps_socket.query(paths.PLAN_SOCKET, plans.append):
         return plans
     plans.clear()
-    look_ahead(plans.append, spec_path)
+    report_plans(plans.append, spec_path)
     return plans
 
 
-def look_ahead(report: Tell, spec_path: Path = paths.SPEC) -> None:
+def report_plans(report: StepCallback, spec_path: Path = paths.SPEC) -> None:
     """Report what each step would do, computed in this process, which may be the agent's."""
     from nodeagent.agent.status import plan_row
     from nodeagent.converge import cycle

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import ask_steps, need_root
+from nodeagent.commands.common import query_step_states, require_root
 from nodeagent.errors import Exit, HostError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def add_to(verbs: Any) -> None:
 
 def run(_arguments: argparse.Namespace) -> int:
     """Return 0, whether the node is healthy or not."""
-    need_root("record-baseline")
+    require_root("record-baseline")
     _compile_missing_bytecode()
     record_under_lock(ignores_baseline=False)
     return Exit.OK
@@ -49,8 +49,8 @@ def make_context(**comparison: Any) -> Context:
     from nodeagent.machine.adapters.probes import LocalProbes
 
     probes = LocalProbes()
-    probes.patience = TIMEOUT_FACTOR
-    return Context(probes, ask_steps=ask_steps, comparison=Comparison(**comparison))
+    probes.timeout_factor = TIMEOUT_FACTOR
+    return Context(probes, ask_steps=query_step_states, comparison=Comparison(**comparison))
 
 
 def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:

@@ -12,7 +12,7 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, UsageError
 
 
@@ -46,7 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
     Raises UsageError on a worker, and RefusedError where recovering would do harm or the node is
     paused.
     """
-    need_root("recover")
+    require_root("recover")
     from nodeagent.converge import cycle, pause
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.recover import lost_quorum

@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit
 
 
@@ -16,7 +16,7 @@ def add_to(verbs: Any) -> None:
 
 def run(_arguments: argparse.Namespace) -> int:
     """Run until the process is stopped; return 0 when the node is paused."""
-    need_root("repair-fdb")
+    require_root("repair-fdb")
     from nodeagent.features.overlay_fdb.repair import FdbRepairer
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles

@@ -12,7 +12,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.commands.adopt import prepare_for_reset
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import exit_code, need_root
+from nodeagent.commands.common import exit_code, require_root
 from nodeagent.errors import RefusedError
 
 
@@ -41,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     Raises RefusedError while the agent runs or the node is paused, and where something would be
     lost that the given options do not allow.
     """
-    need_root("reset")
+    require_root("reset")
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations import reset
@@ -54,7 +54,7 @@ def run(arguments: argparse.Namespace) -> int:
         reset.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
         autolock = Autolock.with_unlock_key(host)
         prepare_for_reset(autolock)
-    with host.files.try_lock(paths.ALIVE) as is_acquired:
+    with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
         if not is_acquired:
             hint = "systemctl disable --now nodeagent"
             raise RefusedError(f"the agent is running and would create it all again: {hint}")

@@ -17,9 +17,15 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_spec_option, add_verb
-from nodeagent.commands.common import is_final, look_at_steps, make_loop, need_root, need_spec_file
-from nodeagent.commands.diagnose import cause_of_trouble
-from nodeagent.commands.plan import look_ahead
+from nodeagent.commands.common import (
+    is_final,
+    make_loop,
+    observe_step_states,
+    require_root,
+    require_spec_file,
+)
+from nodeagent.commands.diagnose import diagnose_for_agent
+from nodeagent.commands.plan import report_plans
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine import json_text
 
@@ -62,7 +68,7 @@ def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, Ingres
     """
     from nodeagent.features.services.ingress_services import IngressPublisher
     from nodeagent.features.services.registrar import Registrar
-    from nodeagent.machine.adapters.container_watcher import EngineFiles, healthy_containers
+    from nodeagent.machine.adapters.container_watcher import ContainerWatcher, healthy_container_ids
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.steps.swarm import mode
 
@@ -73,24 +79,24 @@ def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, Ingres
             is_up = host.systemd.unit(paths.ENGINE_UNIT).is_active
         except HostError:
             is_up = False
-        return healthy_containers() if is_up else None
+        return healthy_container_ids() if is_up else None
 
-    containers = EngineFiles(partial(mode.data_root, host), query_healthy)
+    containers = ContainerWatcher(partial(mode.data_root, host), query_healthy)
     return Registrar(host, containers), IngressPublisher(local_host(), containers, wake)
 
 
 def _make_dns_relay(files: Files) -> Relay:
     """Return the relay that forwards DNS queries from outside the cluster to Consul."""
     from nodeagent.machine.adapters.dns_relay import DnsRelay
-    from nodeagent.machine.consul_api import dns_place
+    from nodeagent.machine.consul_api import dns_endpoint
 
     def consul_dns_endpoint() -> tuple[str, int]:
-        return dns_place(json_text.parse(files.read(paths.CONSUL_CONFIG) or "{}"))
+        return dns_endpoint(json_text.parse(files.read(paths.CONSUL_CONFIG) or "{}"))
 
     return DnsRelay(consul_dns_endpoint)
 
 
-def _once_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
+def _start_when_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
     """Call `begin` in a thread once the node is ready or blocked, or after HEAD_START_S.
 
     Returns the loop's `until`, which observes the cycles and never ends the loop.
@@ -114,7 +120,7 @@ def _load_spec(arguments: argparse.Namespace) -> Spec:
     """Return the spec. A SpecError is reported to systemd, too."""
     from nodeagent.spec import spec
 
-    need_spec_file(arguments)
+    require_spec_file(arguments)
     try:
         return spec.load(arguments.spec, spec.Spec)
     except SpecError as error:
@@ -130,12 +136,12 @@ def run(arguments: argparse.Namespace) -> int:
     Raises HostError when another agent runs here, and SpecError when the spec is wrong. The unit
     then stays failed (RestartPreventExitStatus=), because only an edit helps.
     """
-    need_root("run")
+    require_root("run")
     gc.disable()  # imported objects stay, and scanning them for garbage takes a tenth of the time
     from nodeagent.machine.adapters import prefetch
 
     node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
-    prefetch.ask()
+    prefetch.start()
     from nodeagent.agent import artifact_server, baseline_timer, timeline, watchers
     from nodeagent.features.backups.timer import BackupTimer
     from nodeagent.features.drain import on_shutdown
@@ -144,23 +150,23 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.features.services import external_dns
     from nodeagent.machine.adapters import steps_socket
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.machine.adapters.termination_notices import Notices
-    from nodeagent.steps.records.kv_keys import Keys
+    from nodeagent.machine.adapters.termination_notices import TerminationNoticePoller
+    from nodeagent.steps.records.kv_keys import KvKeys
 
     loop = make_loop(arguments)
-    loop.diagnose = cause_of_trouble
+    loop.diagnose = diagnose_for_agent
     host = loop.host
-    with host.files.try_lock(paths.ALIVE) as is_ours:
+    with host.files.try_lock(paths.AGENT_LOCK) as is_ours:
         if not is_ours:
-            raise HostError("run alongside", "another nodeagent", f"it holds {paths.ALIVE}")
-        keys = Keys(node_spec.key_prefix)
+            raise HostError("run alongside", "another nodeagent", f"it holds {paths.AGENT_LOCK}")
+        keys = KvKeys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)
         artifacts = artifact_server.ArtifactServer(host.files, make_file_server)
         port_knocker = PortKnocker(host)
         port_knocker.update_targets(node_spec)  # the first round needs the servers already
         registrar, publisher = _make_service_discovery(host.clock.wake)
-        shutdown_drain = on_shutdown.ShutdownDrain(local_host(), Notices().ask)
+        shutdown_drain = on_shutdown.ShutdownDrain(local_host(), TerminationNoticePoller().poll)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
         def start_background_threads() -> None:
@@ -175,15 +181,15 @@ def run(arguments: argparse.Namespace) -> int:
             port_knocker.after_round,
             registrar.after_round,
             publisher.after_round,
-            shutdown_drain.follow,
+            shutdown_drain.after_round,
             dns_server.after_round,
             FdbRepairTimer(host).after_round,
             baseline_timer.BaselineTimer(host).after_round,
             BackupTimer(host).after_round,
         )
         with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
-            steps_socket.serve(paths.STEPS_SOCKET, look_at_steps)
-            steps_socket.serve(paths.PLAN_SOCKET, look_ahead)
+            steps_socket.serve(paths.STEPS_SOCKET, observe_step_states)
+            steps_socket.serve(paths.PLAN_SOCKET, report_plans)
         gc.enable()
-        loop.run(until=_once_ready(start_background_threads))
+        loop.run(until=_start_when_ready(start_background_threads))
     return Exit.OK

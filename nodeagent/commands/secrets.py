@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def _make_rotation(verb: str, without: list[str] | None = None) -> rotate_keys.R
 
     Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
     """
-    need_root(verb)
+    require_root(verb)
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations import rotate_keys as rotate
     from nodeagent.spec import spec

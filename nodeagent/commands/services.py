@@ -31,5 +31,5 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps(listed, indent=2))
     else:
-        sys.stdout.write(service_list.text(listed, columns()))
+        sys.stdout.write(service_list.format_table(listed, columns()))
     return Exit.OK

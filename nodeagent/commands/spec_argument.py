@@ -25,7 +25,7 @@ SpecKind = TypeVar("SpecKind", bound=spec.Cluster)
 EXAMPLE_NAME = re.compile(r"(.*\.)?(example\.(com|org|net)|example|invalid)\.?")
 
 
-def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_IMAGE) -> SpecKind:
+def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_CONSUL_IMAGE) -> SpecKind:
     """Read a `Spec` or `Cluster`, and warn of what has no effect.
 
     Raises SpecError, also for what can only be a placeholder. An unknown check is only a warning,
@@ -33,7 +33,7 @@ def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_IMAGE) 
     stays as it is.
     """
     loaded_spec = spec.load(file, kind, default_image)
-    file_name = input_file.name_of(file)
+    file_name = input_file.display_name(file)
     problems = tuple(placeholders(loaded_spec, file_name))
     if problems:
         raise SpecError(problems)

@@ -95,16 +95,16 @@ def run(arguments: argparse.Namespace) -> int:
                 return exit_code
             if screen is None:
                 clock.wait(source.poll_s)
-            elif screen.is_left(source.poll_s):  # q was typed while it waited
+            elif screen.wait_for_quit(source.poll_s):  # q was typed while it waited
                 return exit_code
 
 
 def _screen_for(arguments: argparse.Namespace) -> contextlib.AbstractContextManager[Screen | None]:
     """Return the whole terminal for `--watch`, or None where text is printed line by line."""
     if arguments.watch and not arguments.json:
-        from nodeagent.machine.adapters.terminal import Screen, can_be_drawn_on
+        from nodeagent.machine.adapters.terminal import Screen, supports_escape_sequences
 
-        if can_be_drawn_on():
+        if supports_escape_sequences():
             return Screen()
     return contextlib.nullcontext()
 
@@ -148,7 +148,7 @@ def _node_status_source() -> _StatusSource:
     return _StatusSource(
         read=partial(status.read_status, LocalFiles()),
         text=partial(status.status_text, fix_columns=status.fix_columns()),
-        message=status.sentence_of,
+        message=status.status_line,
         states=states,
         poll_s=POLL_S,
     )

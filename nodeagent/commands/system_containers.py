@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine import json_text
 
@@ -44,7 +44,7 @@ def add_to(verbs: Any) -> None:
 
 def run_compose(_arguments: argparse.Namespace) -> int:
     """Write the file to standard output; raises HostError when the System Engine is not there."""
-    need_root("compose")
+    require_root("compose")
     from nodeagent.machine.adapters.probes import LocalProbes
     from nodeagent.operations import compose
 
@@ -64,7 +64,7 @@ def _own_consul() -> Consul:
     from nodeagent.steps.consul import consul_runtime
 
     loaded_spec = spec.load(paths.SPEC, spec.Spec)
-    return consul_runtime.choose(loaded_spec, local_host()).consul
+    return consul_runtime.resolve_runtime(loaded_spec, local_host()).consul
 
 
 def run_consul(arguments: argparse.Namespace) -> int:
@@ -72,21 +72,21 @@ def run_consul(arguments: argparse.Namespace) -> int:
 
     Raises HostError when the token cannot be read or the command cannot be started.
     """
-    need_root("consul")
+    require_root("consul")
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+    from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
     from nodeagent.steps.consul.consul_config import CONTAINER
 
     command = [str(paths.CONSUL_BINARY)]
     if _own_consul().runtime == "container":
         system_engine = f"--host=unix://{paths.SYSTEM_ENGINE_SOCKET}"
-        inside = ("exec", "--interactive", f"--env={CONSUL_TOKEN}", CONTAINER, "consul")
+        inside = ("exec", "--interactive", f"--env={CONSUL_TOKEN_VARIABLE}", CONTAINER, "consul")
         command = ["docker", system_engine, *inside]
     try:
         text = LocalFiles().read(paths.CONSUL_TOKENS)
         tokens = json_text.parse(text or '{"token": ""}')
         # The token goes in the environment, because any user can read a process's arguments.
-        environment = {**os.environ, CONSUL_TOKEN: str(tokens["token"])}
+        environment = {**os.environ, CONSUL_TOKEN_VARIABLE: str(tokens["token"])}
         if paths.CONSUL_OFFSET:
             environment["CONSUL_HTTP_ADDR"] = paths.CONSUL_HTTP
         command += arguments.words

@@ -22,7 +22,7 @@ from nodeagent.errors import Exit, HostError, NotRootError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.agent.timeline import Boot
-    from nodeagent.steps.records.update_records import Update
+    from nodeagent.steps.records.update_records import UpdateHistoryEntry
 
 MAX_COLUMNS = 80  # at most
 
@@ -77,12 +77,12 @@ def run(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def _updates_of_this_node() -> Sequence[Update]:
+def _updates_of_this_node() -> Sequence[UpdateHistoryEntry]:
     """Return this node's recent updates, oldest first."""
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.steps.records.update_records import Work
+    from nodeagent.steps.records.update_records import UpdateJobState
 
-    return Work.parse(LocalFiles().read(paths.UPDATES)).history
+    return UpdateJobState.parse(LocalFiles().read(paths.UPDATES)).history
 
 
 def _boots_of_cluster() -> list[Boot]:
@@ -96,7 +96,7 @@ def _boots_of_cluster() -> list[Boot]:
     from nodeagent.agent import timeline
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.spec import spec
-    from nodeagent.steps.node.identity import NODE_NAME
+    from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
     node_spec = spec.load(paths.SPEC, spec.Spec)
     if node_spec.is_secured and not node_spec.is_server:
@@ -104,7 +104,7 @@ def _boots_of_cluster() -> list[Boot]:
     boots = []
     entries = local_host().consul.get(f"{node_spec.key_prefix}nodes/")
     for key, entry in entries.items():
-        match = re.search(rf"/({NODE_NAME})/timeline$", key)
+        match = re.search(rf"/({NODE_NAME_PATTERN})/timeline$", key)
         if match is None:
             continue
         # A node can write only below its own name, so the key says whose boot it is; the text could

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from html import escape
 from typing import NamedTuple
 
-from nodeagent.agent.status import paragraph
-from nodeagent.agent.timeline import LONG_SHARE, Boot, Phase
+from nodeagent.agent.status import wrap_paragraph
+from nodeagent.agent.timeline import MIN_PHASE_SHARE, Boot, Phase
 from nodeagent.diagnose.report import Paint
-from nodeagent.steps.records.update_records import Update
+from nodeagent.steps.records.update_records import UpdateHistoryEntry
 
 
 class BarStyle(NamedTuple):
@@ -113,7 +113,7 @@ class Axis:
         for step, phases in boot.steps.items():
             bars = [_phase_as_bar(phase, boot, offset_s) for phase in phases]
             if len(self.boots) > 1:
-                bars = [bar for bar in bars if self._is_long(bar, LONG_SHARE)]
+                bars = [bar for bar in bars if self._is_long(bar, MIN_PHASE_SHARE)]
             if bars:
                 yield step, bars
 
@@ -121,7 +121,7 @@ class Axis:
         """Return the bars that need a description: long ones, and phases that have not ended."""
         described_bars = []
         for bar in bars:
-            share = LONG_CHANGE_SHARE if bar.state == "changing" else LONG_SHARE
+            share = LONG_CHANGE_SHARE if bar.state == "changing" else MIN_PHASE_SHARE
             if self._is_long(bar, share) and bar.description:
                 described_bars.append(bar)
         return described_bars
@@ -180,16 +180,18 @@ def text(boots: Iterable[Boot], columns: int, paint: Paint) -> str:
     return "\n".join(lines) + "\n"
 
 
-def updates_text(updates: Iterable[Update], columns: int) -> str:
+def updates_text(updates: Iterable[UpdateHistoryEntry], columns: int) -> str:
     """Return a paragraph for each update of this node; "" if it has had none."""
     lines: list[str] = []
     for update in updates:
-        began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(update.began))
-        duration = f"{update.ended - update.began:.0f} s" if update.ended else "interrupted"
-        message = f"updated {began}, {duration}: {', '.join(update.made) or 'nothing was due'}"
+        began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(update.began_at))
+        duration = (
+            f"{update.ended_at - update.began_at:.0f} s" if update.ended_at else "interrupted"
+        )
+        message = f"updated {began}, {duration}: {', '.join(update.installed) or 'nothing was due'}"
         if update.error:
             message += f"; it failed: {update.error}"
-        lines += paragraph(message, columns)
+        lines += wrap_paragraph(message, columns)
     return "".join(f"{line}\n" for line in lines)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0; raises RefusedError where the spec asks for no updates."""
     if arguments.now and arguments.json:
         raise UsageError("--now lists nothing, so --json has no use: drop one")
-    need_root("update")
+    require_root("update")
     from nodeagent.agent.status import columns
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.local_host import local_host
@@ -85,7 +85,7 @@ def _check_for_updates(host: Host) -> None:
     """Start the unit that checks for updates, and wait for it."""
     from nodeagent.machine import polling
 
-    host.systemd.begin(paths.UPDATE_UNIT)
+    host.systemd.start_no_block(paths.UPDATE_UNIT)
     for _ in polling.attempts(host.clock, interval_s=0.2, timeout_s=CHECK_TIMEOUT_S):
         if host.systemd.unit(paths.UPDATE_UNIT).active != "activating":
             return

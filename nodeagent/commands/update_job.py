@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.common import need_root
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit
 
 
@@ -21,13 +21,13 @@ def add_to(verbs: Any) -> None:
 
 def run(_arguments: argparse.Namespace) -> int:
     """Return 0 once it has checked for updates, whether or not they succeeded."""
-    need_root("update-here")
+    require_root("update-here")
     from nodeagent.commands.update import spec_with_updates
-    from nodeagent.features.updates.job import Updating
+    from nodeagent.features.updates.job import UpdateJob
     from nodeagent.machine.adapters.apt import Apt
     from nodeagent.machine.adapters.local_host import local_host
 
     host = local_host()
     spec = spec_with_updates(host)
-    Updating(spec, host, Apt(host.clock)).run()
+    UpdateJob(spec, host, Apt(host.clock)).run()
     return Exit.OK

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.arguments import add_verb
-from nodeagent.commands.backup import open_source
-from nodeagent.commands.common import need_root
+from nodeagent.commands.backup import open_restore_source
+from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.cluster is None:
         if arguments.restore is not None:
             raise UsageError("--restore is for a new cluster: name its cluster file, too")
-        need_root("user-data")
+        require_root("user-data")
         from nodeagent.machine.adapters.local_host import local_host
 
         if arguments.role is None:
@@ -119,16 +119,21 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     """
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.operations.provision import cluster_files
-    from nodeagent.spec.spec import NEW_IMAGE
+    from nodeagent.spec.spec import NEW_CONSUL_IMAGE
 
     for node in cluster_files.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
         if node.cluster != name or node.consul.archive:
             continue
         image = node.consul.image
-        remark = f"this keeps {image} of the earlier user-data; for a new cluster, set {NEW_IMAGE}"
-        return image, "" if image == NEW_IMAGE else remark
-    remark = f"these machines get {NEW_IMAGE}; for a cluster that runs, set its servers' image"
-    return NEW_IMAGE, "" if is_new else remark
+        remark = (
+            f"this keeps {image} of the earlier user-data; "
+            f"for a new cluster, set {NEW_CONSUL_IMAGE}"
+        )
+        return image, "" if image == NEW_CONSUL_IMAGE else remark
+    remark = (
+        f"these machines get {NEW_CONSUL_IMAGE}; for a cluster that runs, set its servers' image"
+    )
+    return NEW_CONSUL_IMAGE, "" if is_new else remark
 
 
 def with_backup(
@@ -138,16 +143,18 @@ def with_backup(
 
     Where the cluster file names no image of Consul, it gets the version that wrote the backup.
     """
-    from nodeagent.machine.adapters.http_download import at_hand
+    from nodeagent.machine.adapters.http_download import as_local_file
     from nodeagent.spec.spec import Restore, with_consul_image
     from nodeagent.steps.consul import consul_versions
 
     archive = location if "://" in location else cluster.restore.archive
-    with at_hand(location) as path:
-        source = open_source(path, cluster.cluster, secrets_file if cluster.is_secured else None)
+    with as_local_file(location) as path:
+        source = open_restore_source(
+            path, cluster.cluster, secrets_file if cluster.is_secured else None
+        )
     saved_version = consul_versions.parse(source.backup.manifest.consul)
     if saved_version is not None and not cluster.consul.image:
-        cluster = with_consul_image(cluster, consul_versions.image_of(saved_version))
+        cluster = with_consul_image(cluster, consul_versions.official_image(saved_version))
     if archive is None:
         destination = paths.RESTORE_FILES / source.sha256
         print(f"Copy {location} to one of the new servers, as\n{destination}", file=sys.stderr)

@@ -59,7 +59,7 @@ def run_validate(arguments: argparse.Namespace) -> int:
 
     kind = spec.Cluster if arguments.cluster else spec.Spec
     loaded_spec = spec_argument.load(arguments.file, kind)
-    file_name = input_file.name_of(arguments.file)
+    file_name = input_file.display_name(arguments.file)
     if arguments.must_try_files:
         verify_file_digests(loaded_spec, file_name)
     if arguments.json:

@@ -183,7 +183,7 @@ class Fetch:
         return f"fetch {self.location}"
 
     def apply(self, host: Host) -> None:
-        host.web.fetch(self.location, self.path, self.sha256, feed_watchdog(host))
+        host.web.fetch(self.location, self.path, self.sha256, watchdog_feeder(host))
 
 
 @dataclass(frozen=True)
@@ -200,7 +200,7 @@ class FetchFromServers:
         return f"get image {self.image} from a server that has it, or pull it"
 
     def apply(self, host: Host) -> None:
-        on_progress = feed_watchdog(host)
+        on_progress = watchdog_feeder(host)
         try:
             fetch_from_servers(host, self.servers, self.sha256, self.path, on_progress)
         except HostError:
@@ -254,7 +254,7 @@ class CutConnections:
         return f"have {self.address} connect to port {self.port} again: {self.reason}"
 
     def apply(self, host: Host) -> None:
-        host.network.cut(self.address, self.port)
+        host.network.kill_connections(self.address, self.port)
 
 
 # Units
@@ -284,7 +284,7 @@ class StartUnitNoBlock:
         return f"start {self.unit}: {self.reason}"
 
     def apply(self, host: Host) -> None:
-        host.systemd.begin(self.unit)
+        host.systemd.start_no_block(self.unit)
 
 
 @dataclass(frozen=True)
@@ -343,7 +343,7 @@ class RestartUnit:
         return f"restart {self.unit}: {self.reason}"
 
     def apply(self, host: Host) -> None:
-        check_still_held(self.session, host)
+        renew_lock_session(self.session, host)
         host.systemd.restart(self.unit)
 
 
@@ -395,7 +395,7 @@ class DaemonReload:
         return "have systemd read its units again"
 
     def apply(self, host: Host) -> None:
-        host.systemd.reload()
+        host.systemd.daemon_reload()
 
 
 @dataclass(frozen=True)
@@ -410,7 +410,7 @@ class Reboot:
         return f"reboot this machine: {self.reason}"
 
     def apply(self, host: Host) -> None:
-        check_still_held(self.session, host)
+        renew_lock_session(self.session, host)
         host.systemd.reboot()
         host.files.write(self.marker, "", 0o600)
 
@@ -429,7 +429,7 @@ class LoadImage:
         return f"load image {self.image} from {self.archive}"
 
     def apply(self, host: Host) -> None:
-        loaded_images = host.system_engine.load_image(self.archive, feed_watchdog(host))
+        loaded_images = host.system_engine.load_image(self.archive, watchdog_feeder(host))
         if self.image not in loaded_images:
             contents = ", ".join(loaded_images) or "no named image"
             raise HostError("load", self.archive, f"it holds {contents}, not {self.image}")
@@ -445,7 +445,7 @@ class PullImage:
         return f"pull image {self.image}"
 
     def apply(self, host: Host) -> None:
-        host.system_engine.pull_image(self.image, feed_watchdog(host))
+        host.system_engine.pull_image(self.image, watchdog_feeder(host))
 
 
 @dataclass(frozen=True)
@@ -525,7 +525,7 @@ class DisableRestartPolicy:
         return f"turn off the restart policy of container {self.name}"
 
     def apply(self, host: Host) -> None:
-        host.system_engine.let_end(self.name)
+        host.system_engine.disable_restart_policy(self.name)
 
 
 @dataclass(frozen=True)
@@ -541,7 +541,7 @@ class RemoveContainer:
         host.system_engine.remove_container(self.name)
 
 
-def check_still_held(session: str, host: Host) -> None:
+def renew_lock_session(session: str, host: Host) -> None:
     """Renew a lock's session in Consul before a change that needs it; "" stands for no lock.
 
     Raises HostError if the session has expired, because another node may then hold the lock.
@@ -550,7 +550,7 @@ def check_still_held(session: str, host: Host) -> None:
         raise HostError("keep", f"session {session}", "it has expired; another node may go on")
 
 
-def feed_watchdog(host: Host) -> Callable[[], None]:
+def watchdog_feeder(host: Host) -> Callable[[], None]:
     """Return a callback that feeds the watchdog, for transfers that may take minutes.
 
     Adapters call it as long as data keeps coming. systemd restarts the agent when its watchdog has

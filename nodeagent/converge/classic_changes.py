@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import dataclass
 
-from nodeagent.converge.changes import feed_watchdog
+from nodeagent.converge.changes import watchdog_feeder
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 
@@ -24,8 +24,8 @@ class IntroduceEngine:
         return f"introduce this Engine to {', '.join(self.others)}"
 
     def apply(self, host: Host) -> None:
-        feed = feed_watchdog(host)
+        feed = watchdog_feeder(host)
         for other in self.others:
             feed()  # each may take until its time-out
             with contextlib.suppress(HostError):
-                host.manager.introduce(self.address, other)
+                host.manager.merge_gossip(self.address, other)

@@ -18,15 +18,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
-from nodeagent.converge.changes import check_still_held
+from nodeagent.converge.changes import renew_lock_session
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
-from nodeagent.spec.secrets import ENGINE_LIFETIME_S, NodeTokens, ServerSecrets
+from nodeagent.spec.secrets import ENGINE_CERTIFICATE_LIFETIME_S, NodeTokens, ServerSecrets
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.worker_requests import EngineRequest, Request
+from nodeagent.spec.worker_requests import EngineRequest, TokenRequest
 
 MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
 MAX_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
@@ -71,7 +71,7 @@ class IssueCertificate:
 
 
 @dataclass(frozen=True)
-class MakeNodeToken:
+class CreateNodeToken:
     """Generate this node's own ACL tokens, or one more for a new generation of tokens.
 
     The servers create such a token in Consul later, at the node's request.
@@ -90,7 +90,7 @@ class MakeNodeToken:
     def apply(self, host: Host) -> None:
         def new_token() -> Secret:
             seed = host.pki.seed()
-            return secrets.token(host.pki, seed, "node token")
+            return secrets.derive_token(host.pki, seed, "node token")
 
         own_tokens = self.present
         if own_tokens is None:
@@ -104,13 +104,13 @@ class MakeNodeToken:
 
 
 @dataclass(frozen=True)
-class AskServers:
+class SendWorkerRequest:
     """Write a worker's request to Consul, with a secret that only servers can decrypt."""
 
     leaves_daemons_alone: ClassVar[bool] = True
 
     key: str
-    request: Request | EngineRequest = field(repr=False)
+    request: TokenRequest | EngineRequest = field(repr=False)
     secret: Secret
     authority: str = field(repr=False)  # the certificate of the CA whose key servers alone have
     seen_index: int
@@ -127,7 +127,7 @@ class AskServers:
 
 
 @dataclass(frozen=True)
-class MakeKey:
+class CreateEngineKey:
     """Create a new key for this worker's Engine, and store it with its signing request."""
 
     path: Path
@@ -167,7 +167,7 @@ class SignCertificate:
             self.request.request,
             (self.name,),
             (self.request.address,),
-            ENGINE_LIFETIME_S,
+            ENGINE_CERTIFICATE_LIFETIME_S,
             host.clock.now(),
         )
         answer = replace(
@@ -329,7 +329,7 @@ class RemoveFromConsul:
 
 
 @dataclass(frozen=True)
-class DeregisterFormer:
+class DeregisterFormerNode:
     """Deregister an earlier machine with the same name from Consul's catalogue.
 
     Consul refuses all registrations of the new machine while the earlier one's node check passes
@@ -373,7 +373,7 @@ class JoinConsul:
 
 
 @dataclass(frozen=True)
-class Register:
+class RegisterService:
     """Register a service of this node in Consul's catalogue, or replace its registration."""
 
     leaves_daemons_alone: ClassVar[bool] = True
@@ -388,7 +388,7 @@ class Register:
 
 
 @dataclass(frozen=True)
-class Deregister:
+class DeregisterService:
     """Take a service of this node out of Consul; one that is gone already is fine."""
 
     service_id: str
@@ -460,7 +460,7 @@ class InitSwarm:
         return f"initialise the cluster's Swarm on {self.address}"
 
     def apply(self, host: Host) -> None:
-        check_still_held(self.session, host)
+        renew_lock_session(self.session, host)
         labels = {CLUSTER_LABEL: self.cluster}
         host.engine.swarm_init(self.address, labels, self.pool)
 
@@ -525,7 +525,7 @@ class JoinSwarm:
         return f"join the cluster's Swarm as {self.role} through {' or '.join(self.managers)}"
 
     def apply(self, host: Host) -> None:
-        check_still_held(self.session, host)
+        renew_lock_session(self.session, host)
 
         def join(manager: str) -> None:
             token = self.token.reveal()
@@ -548,7 +548,7 @@ class ChangeSwarmNode:
         return self.reason
 
     def apply(self, host: Host) -> None:
-        host.engine.swarm_change(
+        host.engine.swarm_update_node(
             self.node_id,
             role=self.role,
             availability=self.availability,
@@ -567,7 +567,7 @@ class RemoveSwarmNode:
         return f"remove {self.node} from the Swarm's list (its entry {self.node_id})"
 
     def apply(self, host: Host) -> None:
-        host.engine.swarm_remove(self.node_id)
+        host.engine.swarm_remove_node(self.node_id)
 
 
 @dataclass(frozen=True)
@@ -581,7 +581,7 @@ class LeaveSwarm:
         return f"leave this Engine's Swarm: {self.reason}"
 
     def apply(self, host: Host) -> None:
-        check_still_held(self.session, host)
+        renew_lock_session(self.session, host)
         host.engine.swarm_leave()
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.converge.changes import WriteFile, feed_watchdog
+from nodeagent.converge.changes import WriteFile, watchdog_feeder
 from nodeagent.errors import HostError
 from nodeagent.machine import records
 from nodeagent.machine.protocols import Host
@@ -43,11 +43,11 @@ class PullArchive:
 
     def apply(self, host: Host) -> None:
         file = paths.IMAGES / "consul.tar"
-        host.images.pull(self.image, file, feed_watchdog(host))
-        keep_archive(host, self.image, file)
+        host.images.pull(self.image, file, watchdog_feeder(host))
+        store_archive(host, self.image, file)
 
 
-def keep_archive(host: Host, image: str, file: Path) -> str:
+def store_archive(host: Host, image: str, file: Path) -> str:
     """Move an image archive to where the artifact server finds it; return its SHA-256."""
     digest = host.web.digest(str(file))
     host.files.remove(paths.IMAGES / digest)
@@ -77,7 +77,7 @@ def recorded_archive(host: Host) -> tuple[str, str]:
 
 
 @dataclass(frozen=True)
-class TakeProgram:
+class ExtractConsulBinary:
     """Extract Consul's binary from an image and install it, if it runs outside the image."""
 
     archive: Path  # named after its digest
@@ -99,7 +99,7 @@ class TakeProgram:
         else:
             host.systemd.execute("mv", "-f", str(_CANDIDATE_BINARY), str(paths.CONSUL_BINARY))
         _record_archive(host, self.image, self.archive.name)
-        host.files.write(paths.CONSUL_BINARY_OF, f"{self.image} {image_id}", 0o600)
+        host.files.write(paths.CONSUL_BINARY_SOURCE, f"{self.image} {image_id}", 0o600)
 
 
 @dataclass(frozen=True)
@@ -122,14 +122,14 @@ class LeaveSystemEngine:
             if archive is None:
                 file = paths.IMAGES / "consul.tar"
                 host.system_engine.save_image(self.image, file)
-                archive = paths.IMAGES / keep_archive(host, self.image, file)
-            TakeProgram(archive, self.image).apply(host)
+                archive = paths.IMAGES / store_archive(host, self.image, file)
+            ExtractConsulBinary(archive, self.image).apply(host)
             if not needs_its_image(host, self.image):
-                host.systemd.forget_at_boot(paths.SYSTEM_ENGINE_UNIT)
+                host.systemd.disable_without_stop(paths.SYSTEM_ENGINE_UNIT)
         except HostError as error:
             log.warning("Consul stays in the System Engine: %s", error)
 
 
 def needs_its_image(host: Host, image: str) -> bool:
     """Whether the image's binary was tested, and does not run outside the image."""
-    return host.files.read(paths.CONSUL_BINARY_OF) == f"{image} {NEEDS_ITS_IMAGE}"
+    return host.files.read(paths.CONSUL_BINARY_SOURCE) == f"{image} {NEEDS_ITS_IMAGE}"

@@ -165,7 +165,7 @@ class Cycle:
         return next((each.state for each in self.results if each.name == step.name), "held")
 
 
-Progress = Callable[[StepResult], None]  # is called with each new result of a step
+ProgressCallback = Callable[[StepResult], None]  # is called with each new result of a step
 Apply = Callable[[Change, Host], None]  # makes a change: `apply_change`, or a test's substitute
 
 
@@ -192,7 +192,7 @@ def run_cycle(
     spec: NodeSpec,
     host: Host,
     steps: Sequence[AnyStep],
-    progress: Progress,
+    progress: ProgressCallback,
     apply: Apply | None = None,
     known: Mapping[str, StepResult] | None = None,
     paused: str = "",
@@ -231,7 +231,11 @@ def apply_change(change: Change, host: Host) -> None:
 
 
 def _run_step(
-    step: AnyStep, spec: NodeSpec, observed: _ObservedHost, progress: Progress, apply: Apply | None
+    step: AnyStep,
+    spec: NodeSpec,
+    observed: _ObservedHost,
+    progress: ProgressCallback,
+    apply: Apply | None,
 ) -> StepResult:
     """Apply the changes of one step's plans until it asks for none.
 
@@ -310,7 +314,7 @@ def undo_steps(
     spec: NodeSpec,
     host: Host,
     steps: Sequence[AnyStep],
-    progress: Progress,
+    progress: ProgressCallback,
     apply: Apply | None = None,
 ) -> Cycle:
     """Restore the machine's original configuration, last step first, as far as each step can.

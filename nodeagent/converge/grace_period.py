@@ -45,7 +45,7 @@ class GracePeriod:
         if self.fault != fault:
             return None
         try:
-            return self.now_s - json_text.time_of((self.content or "").partition(" ")[0])
+            return self.now_s - json_text.valid_seconds((self.content or "").partition(" ")[0])
         except ValueError:  # there is no marker, or it is damaged
             return None
 

@@ -34,7 +34,7 @@ class UpdateService:
         return self.reason
 
     def apply(self, host: Host) -> None:
-        refusal = host.engine.swarm_update(self.service, self.spec)
+        refusal = host.engine.swarm_update_service(self.service, self.spec)
         if refusal:
             log.warning("cannot %s: %s", self.reason, refusal)
             host.consul.transact(Op("set", self.refusal_key, f"{self.service.version} {refusal}"))
@@ -53,4 +53,4 @@ class SetSwarmNode:
         return self.reason
 
     def apply(self, host: Host) -> None:
-        host.engine.swarm_set(self.node, self.availability, self.labels)
+        host.engine.swarm_set_node(self.node, self.availability, self.labels)

@@ -23,7 +23,7 @@ def pack(facts: Facts, verdict: JsonObject) -> str:
     redacted_facts = redactor.value(facts.dump())
     bundle = {
         "format": FORMAT,
-        "redactions": redactor.taken,
+        "redactions": redactor.counts,
         "verdict": redacted_verdict,
         "facts": redacted_facts,
     }

@@ -17,7 +17,7 @@ from nodeagent.machine.protocols import Files
 MAX_ATTEMPTS = 4  # so that a fault is reported even if the agent never stops changing things
 
 
-def steady_look(
+def diagnose_until_stable(
     diagnose: Callable[[], tuple[Facts, Verdict]], files: Files
 ) -> tuple[Facts, Verdict]:
     """Call `diagnose` until it finds no fault, or the agent made no progress during the call.

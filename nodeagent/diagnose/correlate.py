@@ -16,9 +16,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline.change_report import Change
-from nodeagent.diagnose.baseline.describe_change import date
-from nodeagent.diagnose.facts.baseline_diff import CHANGES, Changes
+from nodeagent.diagnose.baseline.change_report import ReportedChange
+from nodeagent.diagnose.baseline.describe_change import format_time
+from nodeagent.diagnose.facts.baseline_diff import CHANGES, BaselineDiff
 from nodeagent.diagnose.findings import Facts, Finding, Result, Verdict, matches_any
 
 MAX_CHANGES = 3  # in the evidence of one finding
@@ -73,7 +73,7 @@ class Suspect(NamedTuple):
     is_irreversible: bool  # no command reverts it
     negated_matches: int  # minus the number of keywords that it shares with the finding
     position: int  # in chronological order
-    change: Change
+    change: ReportedChange
 
 
 NAMED_BY_FINDING = 0  # the finding and the change name the same thing
@@ -111,7 +111,7 @@ def needs_changes(result: Result) -> bool:
     return sees_only_symptom or result.status == "warn" or result.check.layer == "use"
 
 
-def _find_suspects(result: Result, changes: Changes) -> list[Suspect]:
+def _find_suspects(result: Result, changes: BaselineDiff) -> list[Suspect]:
     """Return the changes that may have caused a fault, the likeliest first."""
     finding = result.finding
     if finding is None or not result.is_fault or result.check.id == "use.aside":
@@ -161,7 +161,7 @@ def _revert_order(command: str) -> tuple[bool, bool]:
 def _with_suspects(
     finding: Finding,
     suspects: Sequence[Suspect],
-    changes: Changes,
+    changes: BaselineDiff,
     revert_commands: tuple[str, ...],
 ) -> Finding:
     """Return the finding with the suspects as evidence, and `revert_commands` before its fix."""
@@ -187,7 +187,7 @@ def _topics_for(result: Result) -> tuple[str, ...]:
 
 
 def _rank_changes(
-    changes: Sequence[Change], finding_text: str, topics: Sequence[str]
+    changes: Sequence[ReportedChange], finding_text: str, topics: Sequence[str]
 ) -> list[Suspect]:
     """Return the changes that may have caused what `finding_text` says, the likeliest first."""
     suspects = []
@@ -209,7 +209,7 @@ def _rank_changes(
     return sorted(suspects)
 
 
-def _likelihood_rank(change: Change, *, is_named: bool, is_likeliest_topic: bool) -> int:
+def _likelihood_rank(change: ReportedChange, *, is_named: bool, is_likeliest_topic: bool) -> int:
     """Return NAMED_BY_FINDING, OF_LIKELIEST_TOPIC or POSSIBLE for a change."""
     subject = change["subject"]
     is_port_of_resolved = subject == "port" and _RESOLVED_PROCESS in change["sentence"]
@@ -221,7 +221,7 @@ def _likelihood_rank(change: Change, *, is_named: bool, is_likeliest_topic: bool
     return OF_LIKELIEST_TOPIC if is_likeliest_topic and not is_mostly_harmless else POSSIBLE
 
 
-def _is_container_state(change: Change) -> bool:
+def _is_container_state(change: ReportedChange) -> bool:
     """Whether a change is to a container's state, which is a symptom, and not to a setting."""
     return change["subject"] == "container" and ": " not in change["name"]
 
@@ -231,7 +231,7 @@ def _keywords(text: str) -> set[str]:
     return {*_ADDRESS_PORT_OR_HOST.findall(text), *_PATH.findall(text)} - {"0.0.0.0", "127.0.0.1"}
 
 
-def _is_named_in(change: Change, finding_text: str) -> bool:
+def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     """Whether a finding names the changed object, its directory, or a path on that mount."""
     name = change["name"]
     if name.startswith("/"):
@@ -247,8 +247,12 @@ def _is_named_in(change: Change, finding_text: str) -> bool:
     return bool(re.search(rf"(?<![\w-]){object_name}(?![\w-])", finding_text))
 
 
-def _evidence_line(change: Change, changes: Changes) -> str:
+def _evidence_line(change: ReportedChange, changes: BaselineDiff) -> str:
     if changes["sibling"]:
         return f"unlike on {changes['sibling']}, which is healthy: {change['sentence']}"
-    when = f"at {date(change['at'])}" if change["at"] else f"since {date(changes['well_at'])}"
+    when = (
+        f"at {format_time(change['at'])}"
+        if change["at"]
+        else f"since {format_time(changes['well_at'])}"
+    )
     return f"changed {when}: {change['sentence']}"

@@ -24,7 +24,7 @@ from nodeagent.diagnose.findings import (
 )
 from nodeagent.errors import Exit
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.terminal_text import one_line, own
+from nodeagent.machine.terminal_text import one_line, trusted
 
 PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
@@ -64,7 +64,7 @@ class Paint:
         """Return the text in the colour of an SGR code; "" stands for no colour."""
         if not self._is_on or not code:
             return text
-        return own(f"\x1b[{code}m") + text + own("\x1b[0m")
+        return trusted(f"\x1b[{code}m") + text + trusted("\x1b[0m")
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts.preconditions import STATUS
-from nodeagent.diagnose.facts.steps import STEPS, StepRow
+from nodeagent.diagnose.facts.steps import STEPS, StepFacts
 from nodeagent.diagnose.facts.units import AGENT
 from nodeagent.diagnose.findings import LAYERS, CheckPatterns, Facts, Finding, failure, note
 
@@ -47,22 +47,22 @@ MAX_CAUSE_LENGTH = 160  # characters; the evidence has the step's whole message
 _PENDING_STATES = ("changing", "due", "held")  # of a step whose work the agent has yet to do
 
 
-def all_steps(facts: Facts) -> list[StepRow]:
+def all_steps(facts: Facts) -> list[StepFacts]:
     """Return the steps' current results, or else those in the agent's last status."""
     steps = facts.known(STEPS)
     return _steps_from_status(facts) if steps is None else steps
 
 
-def _steps_from_status(facts: Facts) -> list[StepRow]:
+def _steps_from_status(facts: Facts) -> list[StepFacts]:
     status = facts.known(STATUS) or {}
     steps = []
     for name, step in (status.get("steps") or {}).items():
-        result = StepRow(name=name, state=step["state"], code=step.get("code", ""))
+        result = StepFacts(name=name, state=step["state"], code=step.get("code", ""))
         steps.append(result | {"sentence": step.get("sentence", ""), "fix": step.get("fix", "")})
     return steps
 
 
-def find_step(facts: Facts, name: str) -> StepRow:
+def find_step(facts: Facts, name: str) -> StepFacts:
     """Return the result of the step with this name; {} if there is none."""
     for step in all_steps(facts):
         if step["name"] == name:
@@ -123,7 +123,7 @@ def step_finding(
     )
 
 
-def _is_selected(step: StepRow, step_filter: StepFilter) -> bool:
+def _is_selected(step: StepFacts, step_filter: StepFilter) -> bool:
     if not step_filter or step.get("code") in step_filter:
         return True
     subject = Path(step.get("subject", ""))

@@ -8,17 +8,17 @@ from collections.abc import Callable
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 60.0  # what has crashed once may crash again at once
+RESTART_DELAY_S = 60.0  # what has crashed once may crash again at once
 
 Work = Callable[[threading.Event], None]  # runs until the event is set
 
 
 def start(name: str, work: Work, stop: threading.Event) -> None:
     """Start a daemon thread that runs `work` until `stop` is set; see `run_with_restarts`."""
-    threading.Thread(target=keep_up, args=(work, stop), name=name, daemon=True).start()
+    threading.Thread(target=run_with_restarts, args=(work, stop), name=name, daemon=True).start()
 
 
-def keep_up(work: Work, stop: threading.Event) -> None:
+def run_with_restarts(work: Work, stop: threading.Event) -> None:
     """Run `work` until `stop` is set, and run it again after a crash.
 
     Otherwise the services in Consul would stay as they were at the crash, and nobody would notice.
@@ -27,5 +27,5 @@ def keep_up(work: Work, stop: threading.Event) -> None:
         try:
             work(stop)
         except Exception:  # whatever it is, the next attempt may succeed
-            log.exception("internal error in nodeagent; retrying in %d s", PAUSE_S)
-            stop.wait(PAUSE_S)
+            log.exception("internal error in nodeagent; retrying in %d s", RESTART_DELAY_S)
+            stop.wait(RESTART_DELAY_S)

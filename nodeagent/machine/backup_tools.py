@@ -46,7 +46,7 @@ class BackupTools(Protocol):
     def restore_consul(self, snapshot: bytes) -> None:
         """Replace all of Consul's data, on all its servers."""
 
-    def enter_in_catalogue(self, member: Member) -> None:
+    def register_member(self, member: Member) -> None:
         """Register a live member in the catalogue; Consul's leader does so only once a minute."""
 
     def swarm_contents(self) -> JsonObject:
@@ -58,10 +58,10 @@ class BackupTools(Protocol):
         `registry_auth` has a service's registry credentials.
         """
 
-    def read_swarm(self, directory: Path) -> SwarmStore:
+    def read_swarm_store(self, directory: Path) -> SwarmStore:
         """Read the Raft state of this running manager; this can fail while it is writing."""
 
-    def begin_swarm(
+    def restore_swarm(
         self, directory: Path, store: SwarmStore, swarm_spec: JsonObject, address: str
     ) -> None:
         """Make this Engine, which is in no Swarm, the only manager of the Swarm in `store`."""
@@ -69,11 +69,13 @@ class BackupTools(Protocol):
     def managers_among(self, addresses: Collection[str], swarm_id: str) -> list[str]:
         """Return the addresses at which a manager of this Swarm answers."""
 
-    def answering(self, addresses: Collection[str], port: int) -> list[str]:
+    def reachable_addresses(self, addresses: Collection[str], port: int) -> list[str]:
         """Return the addresses that accept a TCP connection on this port."""
 
-    def await_callers(self, address: str, clients: Collection[str], timeout_s: float) -> None:
+    def wait_for_connections(
+        self, address: str, clients: Collection[str], timeout_s: float
+    ) -> None:
         """Listen on the manager port until each client has connected, or until the timeout."""
 
-    def run_owners(self, command: str, path: Path, timeout_s: float) -> None:
+    def run_user_command(self, command: str, path: Path, timeout_s: float) -> None:
         """Run the owner's shell command with `path` as $1, and in `path` if that is a directory."""

@@ -28,7 +28,7 @@ class _Meta(NamedTuple):
     transaction: int
 
 
-def trouble(head: bytes, size_bytes: int) -> str:
+def describe_damage(head: bytes, size_bytes: int) -> str:
     """Return why a database cannot be opened; "" if it looks intact.
 
     `head` is its first HEAD_BYTES, or all of it if it is shorter. Later pages are not checked.

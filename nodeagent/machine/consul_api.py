@@ -37,20 +37,20 @@ class RaftServer:
     is_voter: bool  # a server that has just joined votes only once it has proved stable
 
 
-def section(data: JsonObject, *keys: str) -> JsonObject:
+def nested_object(data: JsonObject, *keys: str) -> JsonObject:
     """Return the JSON object at this path of keys; {} if a key is missing or null."""
     for key in keys:
         data = data.get(key) or {}
     return data
 
 
-def dns_place(config: JsonObject) -> tuple[str, int]:
+def dns_endpoint(config: JsonObject) -> tuple[str, int]:
     """Return the address and port at which a Consul with this configuration serves DNS.
 
     If DNS is disabled the port is 1, on which nothing answers.
     """
-    address = section(config, "addresses").get("dns") or "127.0.0.1"
-    port = int(section(config, "ports").get("dns") or paths.CONSUL_DNS_PORT)
+    address = nested_object(config, "addresses").get("dns") or "127.0.0.1"
+    port = int(nested_object(config, "ports").get("dns") or paths.CONSUL_DNS_PORT)
     return address, max(port, 1)  # -1 turns it off
 
 
@@ -62,7 +62,7 @@ def is_consul_page(page: str) -> bool:
     return "Consul" in page or "/ui/" in page
 
 
-def members_in(entries: Iterable[JsonObject]) -> tuple[Member, ...]:
+def parse_members(entries: Iterable[JsonObject]) -> tuple[Member, ...]:
     """Parse the response to `GET /v1/agent/members`, without the members that have left.
 
     Anyone with the gossip key can choose any node name. Members whose names Consul itself would
@@ -73,13 +73,13 @@ def members_in(entries: Iterable[JsonObject]) -> tuple[Member, ...]:
     for entry in entries:
         is_valid_name = re.fullmatch(r"[A-Za-z0-9.-]{1,128}", entry["Name"])
         if is_valid_name and member_status(entry) != "left":
-            members.append(member_of(entry))
+            members.append(parse_member(entry))
     return tuple(members)
 
 
-def member_of(entry: JsonObject) -> Member:
+def parse_member(entry: JsonObject) -> Member:
     """Parse one entry of `GET /v1/agent/members`."""
-    tags = section(entry, "Tags")
+    tags = nested_object(entry, "Tags")
     build = tags.get("build", "")  # VERSION:REVISION
     return Member(
         name=entry["Name"],
@@ -101,7 +101,7 @@ def raft_stats(agent_self: JsonObject) -> JsonObject:
 
     A Consul client has none: {}.
     """
-    return section(agent_self, "Stats", "raft")
+    return nested_object(agent_self, "Stats", "raft")
 
 
 def raft_servers(stats: JsonObject) -> list[RaftServer]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-CRASH = r"^panic|^fatal error|^unexpected fault"
+CRASH_PATTERN = r"^panic|^fatal error|^unexpected fault"
 ADDRESS_IN_USE = "address already in use"  # follows the port that another program has bound
 
 # Errors with which Consul exits only for a damaged Raft database: its own messages, and the first
@@ -25,7 +25,7 @@ _FIRST_LINE = "==> Starting Consul agent"  # of each run
 _LINE_WITH_LEVEL = re.compile(
     r"^\s*\d{4}-\d\d-\d\dT[\d:.+-]+Z? \[(?P<level>[A-Z]+)\]\s+(?P<message>.*)"
 )
-_PROBLEM_WITHOUT_LEVEL = re.compile(rf"^==> |^\s*\* |{CRASH}")
+_PROBLEM_WITHOUT_LEVEL = re.compile(rf"^==> |^\s*\* |{CRASH_PATTERN}")
 # What Consul logs at every start of a healthy node, and when it shuts down.
 _NOISE = re.compile(
     r"skipping file /|BootstrapExpect is set to 1|bootstrap = true: do not|agent\.http: Request "
@@ -34,7 +34,7 @@ _NOISE = re.compile(
 _MAX_MESSAGE_CHARACTERS = 300
 
 
-def is_trouble(line: str) -> bool:
+def is_problem(line: str) -> bool:
     """Whether a line is a warning, an error or a crash, and not one that healthy nodes log too."""
     if _NOISE.search(line):
         return False
@@ -44,7 +44,7 @@ def is_trouble(line: str) -> bool:
     return bool(_PROBLEM_WITHOUT_LEVEL.match(line))
 
 
-def message_of(line: str) -> str:
+def normalized_message(line: str) -> str:
     """Return a line without its times and source ports, so that repeated messages are equal."""
     match = _LINE_WITH_LEVEL.match(line)
     message = match["message"] if match else line.strip()
@@ -57,7 +57,7 @@ def database_damage(lines: Sequence[str]) -> str:
     """Return the message with which the last run in a log reports a damaged database; else ""."""
     damage = ""
     for line in lines:
-        message = message_of(line)
+        message = normalized_message(line)
         if message.startswith(_FIRST_LINE):
             damage = ""
         elif _DAMAGED_DATABASE.search(message):
@@ -65,7 +65,7 @@ def database_damage(lines: Sequence[str]) -> str:
     return damage
 
 
-def reason_of_end(lines: Sequence[str]) -> str:
+def exit_reason(lines: Sequence[str]) -> str:
     """Return the line that says why Consul exited, given the last lines that it wrote."""
     errors = [line for line in lines if re.match(r"\*|==> (Error|error|failed)|panic", line)]
     if errors:

@@ -33,7 +33,7 @@ from nodeagent.machine.model import (
     Op,
     Policy,
     Raft,
-    Registered,
+    RegisteredContainer,
     Service,
     Token,
 )
@@ -100,21 +100,21 @@ class ConsulAgent(Protocol):
 
     # Probes of other nodes
 
-    def is_open(self, address: str) -> bool:
+    def is_rpc_port_open(self, address: str) -> bool:
         """Whether a server's RPC port accepts connections at this address.
 
         A server that is cut off from gossip can still answer there, which shows that it is not
         gone.
         """
 
-    def knock(self, address: str) -> str:
+    def probe_gossip(self, address: str) -> str:
         """Try to join the node at this address; return the error if it rejects our gossip key.
 
         Returns "" in all other cases: the key is right and the two nodes are now in one pool, or
         nothing answers.
         """
 
-    def greet(self, address: str, name: str) -> str:
+    def probe_tls(self, address: str, name: str) -> str:
         """Try a TLS handshake with a server, and return what is wrong with the certificates.
 
         `name` is the DNS name that the server's certificate must have. Returns "" in all other
@@ -141,7 +141,7 @@ class ConsulAgent(Protocol):
     def registrations(self, service: str) -> Mapping[str, Service]:
         """Return this service as each node registered it, healthy or not, by the node's name."""
 
-    def passing(self, service: str) -> frozenset[str]:
+    def passing_nodes(self, service: str) -> frozenset[str]:
         """Return the names of the nodes where this service's checks and the node's own all pass."""
 
     def instances(self, service: str) -> Mapping[str, bool]:
@@ -167,7 +167,7 @@ class ConsulAgent(Protocol):
         `ttl_s`, the check becomes critical.
         """
 
-    def container_services(self) -> Mapping[str, Registered]:
+    def container_services(self) -> Mapping[str, RegisteredContainer]:
         """Return the services of this node's containers, by their ids."""
 
     def register_container(self, definition: JsonObject) -> None:

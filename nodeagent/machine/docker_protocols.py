@@ -18,6 +18,7 @@ from typing import Protocol
 from nodeagent.errors import Secret
 from nodeagent.machine.model import (
     Callback,
+    CommandWord,
     Container,
     ContainerState,
     EngineInfo,
@@ -25,7 +26,6 @@ from nodeagent.machine.model import (
     LogSettings,
     ManagerInfo,
     SwarmNode,
-    Word,
 )
 from nodeagent.machine.published_containers import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
@@ -43,7 +43,7 @@ class EngineProgram(Protocol):
         Debian leaves that out of its later builds of 20.10.
         """
 
-    def refusal(self, options: Path, command: tuple[Word, ...]) -> str:
+    def validation_error(self, options: Path, command: tuple[CommandWord, ...]) -> str:
         """Return why dockerd would not start with `options` as its daemon.json; "" if it would.
 
         `command` is the unit's ExecStart: dockerd also rejects an option that is set both there and
@@ -66,7 +66,7 @@ class SwarmEngine(Protocol):
     def log_settings(self) -> Mapping[str, LogSettings]:
         """Return each container's log driver and its options, by the container's name."""
 
-    def stranded(self) -> Mapping[str, str]:
+    def container_start_errors(self) -> Mapping[str, str]:
         """Return the containers that should have started with the Engine and failed to.
 
         The value for each is the Engine's error message.
@@ -87,16 +87,16 @@ class SwarmEngine(Protocol):
     def swarm_rotate_tokens(self) -> None:
         """Replace both join tokens, which invalidates the old ones; managers only."""
 
-    def swarm_is_bare(self) -> bool:
+    def swarm_is_empty(self) -> bool:
         """Whether the Swarm has only this node, and no services, secrets or configs.
 
         Nothing is lost by leaving such a Swarm. Managers only.
         """
 
-    def swarm_published(self) -> tuple[RunningContainer, ...]:
+    def swarm_ingress_services(self) -> tuple[RunningContainer, ...]:
         """Return the services that publish ports through the routing mesh; managers only."""
 
-    def swarm_ingress(self) -> Mapping[str, str]:
+    def swarm_ingress_options(self) -> Mapping[str, str]:
         """Return the driver options of the ingress network; empty if there is no such network."""
 
     def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
@@ -105,10 +105,10 @@ class SwarmEngine(Protocol):
     def swarm_nodes(self) -> tuple[SwarmNode, ...]:
         """Return every node that the Swarm lists, down or not; managers only."""
 
-    def swarm_tasks(self, node_id: str) -> int:
+    def swarm_active_task_count(self, node_id: str) -> int:
         """Return how many of a node's tasks have not ended yet; managers only."""
 
-    def swarm_lacking(self) -> int:
+    def swarm_missing_task_count(self) -> int:
         """Return how many tasks all services together are short of; managers only."""
 
     def swarm_services(self) -> tuple[SwarmService, ...]:
@@ -120,26 +120,26 @@ class SwarmEngine(Protocol):
     def swarm_attached_nodes(self) -> frozenset[str]:
         """Return the ids of nodes with standalone containers on overlay networks; managers only."""
 
-    def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
+    def swarm_degraded_service_tasks(self) -> dict[str, tuple[SwarmTask, ...]]:
         """Return the tasks of each service that is short of tasks, by its name; managers only.
 
         Recently ended tasks are included.
         """
 
-    def swarm_update(self, service: SwarmService, spec: JsonObject | None) -> str:
+    def swarm_update_service(self, service: SwarmService, spec: JsonObject | None) -> str:
         """Update a service to `spec`, or roll it back if that is None; managers only.
 
         Nothing happens if the service has changed since it was read. Returns the error if the Swarm
         rejects the update, else "".
         """
 
-    def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
+    def swarm_set_node(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
         """Set a node's availability and replace all its labels; managers only.
 
         Nothing happens if its availability or labels have changed since `node` was read.
         """
 
-    def swarm_change(
+    def swarm_update_node(
         self,
         node_id: str,
         *,
@@ -153,13 +153,13 @@ class SwarmEngine(Protocol):
         label that the node already has keeps its value.
         """
 
-    def swarm_remove(self, node_id: str) -> None:
+    def swarm_remove_node(self, node_id: str) -> None:
         """Remove a node from the Swarm's node list, unless it is a manager; managers only.
 
         A node that is not listed is not an error.
         """
 
-    def swarm_force_new(self, address: str) -> None:
+    def swarm_force_new_cluster(self, address: str) -> None:
         """Make this manager the only one of its Swarm, after the others were lost for good.
 
         Services, networks, secrets and the join tokens are kept. Raises HostError if this Engine is
@@ -214,12 +214,12 @@ class ContainerEngine(Protocol):
     def run_container(self, container: Container) -> None:
         """Replace any container of that name by a new one, and start it."""
 
-    def is_outdated(self, name: str) -> bool:
+    def has_outdated_image(self, name: str) -> bool:
         """Whether the name of a container's image now refers to a different image."""
 
     def start_container(self, name: str) -> None: ...
     def restart_container(self, name: str) -> None: ...
-    def let_end(self, name: str) -> None:
+    def disable_restart_policy(self, name: str) -> None:
         """Turn off a container's restart policy, so that it stays stopped once it exits."""
 
     def remove_container(self, name: str) -> None:
@@ -241,5 +241,5 @@ class ClassicManager(Protocol):
     def info(self, address: str) -> ManagerInfo | None:
         """Describe the manager at this IP address; None when nothing listens there."""
 
-    def introduce(self, address: str, other_address: str) -> None:
+    def merge_gossip(self, address: str, other_address: str) -> None:
         """Make the Engines at these two addresses exchange their lists of gossip members."""

@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodeagent.machine.model import Word
+from nodeagent.machine.model import CommandWord
 
 PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 
@@ -19,19 +19,19 @@ PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's pac
 VALIDATE_SINCE = (23, 0)
 
 # The Engine's network database, relative to its data-root (moby libnetwork).
-NETWORK_STORE = Path("network/files/local-kv.db")
+NETWORK_DB = Path("network/files/local-kv.db")
 
 # The environment variable with a program's Consul token. dockerd and classic Swarm accept the token
 # in no other way (libkv, consul/api).
-CONSUL_TOKEN = "CONSUL_HTTP_TOKEN"
+CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
 
 # The log lines that report a crash, the more precise pattern first. Go's stack trace follows them.
-CRASHES = (r'level=panic msg="((?:[^"\\]|\\.)*)"', r"^(?:panic|fatal error): (.*)")
+CRASH_PATTERNS = (r'level=panic msg="((?:[^"\\]|\\.)*)"', r"^(?:panic|fatal error): (.*)")
 
 
-def crash_in(lines: Sequence[str]) -> str:
+def last_crash_message(lines: Sequence[str]) -> str:
     """Return the message of the last crash in dockerd's log; "" if there is none."""
-    for pattern in CRASHES:
+    for pattern in CRASH_PATTERNS:
         for line in reversed(lines):
             crash = re.search(pattern, line)
             if crash:
@@ -39,7 +39,7 @@ def crash_in(lines: Sequence[str]) -> str:
     return ""
 
 
-def version_of(text: str) -> tuple[int, ...]:
+def major_minor(text: str) -> tuple[int, ...]:
     """Return (major, minor); a build without a number, such as `dev`, counts as newest."""
     numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", text)
     if numbers is None:
@@ -48,7 +48,7 @@ def version_of(text: str) -> tuple[int, ...]:
     return (int(major), int(minor))
 
 
-def version_printed(output: str) -> str:
+def parse_version_output(output: str) -> str:
     """Return the version in the output of `dockerd --version`, such as `20.10.24+dfsg1`; or ""."""
     match = re.search(r"version ([^\s,]+)", output)
     if match is None:
@@ -56,7 +56,7 @@ def version_printed(output: str) -> str:
     return match.group(1)
 
 
-def validation(program: Path, command: Sequence[Word], options: Path) -> list[str]:
+def validate_command(program: Path, command: Sequence[CommandWord], options: Path) -> list[str]:
     """Return the command that makes dockerd validate a daemon.json and exit.
 
     `command` is the ExecStart of the Engine's unit. Its flags are passed too, because an option

@@ -5,7 +5,7 @@ HOUR_S = 3600
 DAY_S = 86_400
 
 
-def span(duration_s: float) -> str:
+def format_duration(duration_s: float) -> str:
     """Return a duration in the largest unit that is not too coarse, rounded down: `47 h`, `2 d`."""
     if duration_s >= 2 * DAY_S:
         return f"{duration_s // DAY_S:.0f} d"

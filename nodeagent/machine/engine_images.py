@@ -21,7 +21,7 @@ class StoredImage:
     size_bytes: int = 0  # including the layers that it shares with others
     built_at: int = 0  # in s since 1970
     is_pulled: bool = False  # according to the Engine, it came from a registry, not a local build
-    is_held: bool = False  # by a container, running or not, or as another image's parent
+    is_in_use: bool = False  # by a container, running or not, or as another image's parent
     task_names: tuple[str, ...] = ()  # the references by which Swarm tasks' containers use it
 
     @property

@@ -37,7 +37,7 @@ def cached_host(host: Host) -> Host:
 
     @functools.cache
     def frequent_units() -> Mapping[str, Unit]:
-        return host.systemd.look(*_FREQUENT_UNITS)
+        return host.systemd.show_units(*_FREQUENT_UNITS)
 
     def unit(name: str) -> Unit:
         if name in _FREQUENT_UNITS:

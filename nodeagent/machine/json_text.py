@@ -39,7 +39,7 @@ def parse(text: str | bytes, pairs: PairsHook | None = None) -> Any:
     return value
 
 
-def time_of(value: Any) -> float:
+def valid_seconds(value: Any) -> float:
     """Return a time or a duration in seconds; raises ValueError or TypeError if it is invalid."""
     time_s = float(value)
     if not 0 <= time_s < MAX_TIME_S:  # also true for NaN
@@ -47,7 +47,7 @@ def time_of(value: Any) -> float:
     return time_s
 
 
-def parse_answer(text: str) -> Any:
+def parse_response(text: str) -> Any:
     """Return the value in a response of Consul or an Engine, with null for parts nested too deeply.
 
     Such a response embeds data from many sources. Root on a worker can register a service whose

@@ -22,11 +22,11 @@ JsonObject = dict[str, Any]  # from another program's response, or from a file
 
 
 @dataclass(frozen=True)
-class Word:
+class CommandWord:
     """One word of a unit's command line, and the file to edit in order to change it."""
 
     text: str
-    place: str  # the unit's file, or one of its EnvironmentFiles
+    source_file: str  # the unit's file, or one of its EnvironmentFiles
 
 
 @dataclass(frozen=True)
@@ -39,10 +39,10 @@ class Unit:
     enabled: str = ""  # UnitFileState: enabled | disabled | static | masked-runtime | …
     result: str = ""  # how its last run ended: success | exit-code | timeout | …
     restarts: int = 0  # automatic ones, after the process had exited
-    began_s: float = 0.0  # when it was last started, by the monotonic clock
-    process_s: float = 0.0  # when its main process started, which is after all ExecStartPre
+    started_at_s: float = 0.0  # when it was last started, by the monotonic clock
+    main_started_at_s: float = 0.0  # when its main process started, which is after all ExecStartPre
     cpu_s: float = 0.0  # processor time used since then; 0 where systemd does not count it
-    command: tuple[Word, ...] = ()  # ExecStart, with environment variables expanded
+    command: tuple[CommandWord, ...] = ()  # ExecStart, with environment variables expanded
 
     @property
     def exists(self) -> bool:
@@ -64,12 +64,12 @@ class Unit:
 class Mount:
     """A mount point that is mounted or is configured to be, according to its systemd unit."""
 
-    place: Path
+    mount_point: Path
     disk: str  # UUID=… where that is known, else as systemd calls it
-    file: str = ""  # that configures it, such as /etc/fstab; "" if mounted by hand
+    source_file: str = ""  # that configures it, such as /etc/fstab; "" if mounted by hand
     is_mounted: bool = True
-    is_awaited: bool = False  # systemd is mounting it, or waits for the device to appear
-    since_s: float = 0.0  # when it was mounted, by the monotonic clock
+    is_pending: bool = False  # systemd is mounting it, or waits for the device to appear
+    mounted_at_s: float = 0.0  # when it was mounted, by the monotonic clock
 
 
 @dataclass(frozen=True)
@@ -119,12 +119,12 @@ class EngineInfo:
     name: str = ""  # this machine's name according to the Engine; see `short_hostname`
 
 
-def short_name(hostname: str) -> str:
+def short_hostname(hostname: str) -> str:
     """Return a host name as nodes are named: without its domain, in lower case."""
     return hostname.partition(".")[0].lower()
 
 
-def options_shown(info: Mapping[str, Any]) -> JsonObject:
+def effective_options(info: Mapping[str, Any]) -> JsonObject:
     """Return the options in an Engine's `GET /info`, under their names in daemon.json.
 
     They prove which options a running Engine has: it may not have read a new file yet, and it
@@ -160,7 +160,7 @@ class LogSettings:
 
     driver: str
     opts: Mapping[str, str]
-    made: float  # when the container was created, in s since 1970
+    created_at: float  # when the container was created, in s since 1970
 
 
 @dataclass(frozen=True)
@@ -278,23 +278,23 @@ class Raft:
 
 SERVICE_ID_PREFIX = "nodeagent:"  # marks the services that this program registered
 CONTAINER_ID_PREFIX = f"{SERVICE_ID_PREFIX}container:"  # and among them those of containers
-EVERYWHERE_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those of the routing mesh
-CONTAINER_DIGEST = "nodeagent-definition"  # the meta key with the digest of a definition
+INGRESS_ID_PREFIX = f"{SERVICE_ID_PREFIX}swarm:"  # and those of the routing mesh
+DEFINITION_DIGEST_KEY = "nodeagent-definition"  # the meta key with the digest of a definition
 # The two services that every node has.
 NODE_SERVICE = "nodeagent"  # its meta describes the node
 ENGINE_SERVICE = "docker-engine"
 MANAGER_SERVICE = "swarm-manager"  # this one is for managers, of both kinds of Swarm
-OWN_SERVICES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # reserved
+RESERVED_SERVICE_NAMES = ("consul", NODE_SERVICE, ENGINE_SERVICE, MANAGER_SERVICE)  # reserved
 
 
-def is_published(service_id: str) -> bool:
+def is_published_port_id(service_id: str) -> bool:
     """Whether this id is of a service that this program registered for a published port."""
-    return service_id.startswith((CONTAINER_ID_PREFIX, EVERYWHERE_ID_PREFIX))
+    return service_id.startswith((CONTAINER_ID_PREFIX, INGRESS_ID_PREFIX))
 
 
-def is_own_service(service_id: str) -> bool:
+def is_node_service_id(service_id: str) -> bool:
     """Whether this id is of a service that describes the node itself."""
-    return service_id.startswith(SERVICE_ID_PREFIX) and not is_published(service_id)
+    return service_id.startswith(SERVICE_ID_PREFIX) and not is_published_port_id(service_id)
 
 
 def service_id(name: str) -> str:
@@ -319,7 +319,7 @@ class Service:
 
 
 @dataclass(frozen=True)
-class Registered:
+class RegisteredContainer:
     """A service of one of the owner's containers, as it is registered in Consul."""
 
     digest: str  # of its definition
@@ -416,7 +416,7 @@ class Rule:
     """One IPv4 routing rule, as `ip rule` shows it."""
 
     priority: int  # the lowest comes first
-    takes: frozenset[str]  # which packets it matches, such as {"dst 10.0.0.1"}; empty: all
+    selectors: frozenset[str]  # which packets it matches, such as {"dst 10.0.0.1"}; empty: all
     action: str  # what is done with them: lookup TABLE | prohibit | …
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.versions import version_numbers
 
 
 class Neighbour(NamedTuple):
@@ -22,7 +22,7 @@ class Neighbour(NamedTuple):
     address: str
 
 
-class Row(NamedTuple):
+class FdbEntry(NamedTuple):
     """An entry of `bridge fdb`."""
 
     device: int
@@ -31,16 +31,16 @@ class Row(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Tables:
+class OverlayTables:
     """The kernel's tables for one overlay network."""
 
     neighbours: frozenset[Neighbour] = frozenset()
-    rows: frozenset[Row] = frozenset()  # the permanent ones
-    learned: frozenset[Row] = frozenset()  # learned from packets; expire after 5 idle minutes
+    fdb_entries: frozenset[FdbEntry] = frozenset()  # the permanent ones
+    learned: frozenset[FdbEntry] = frozenset()  # learned from packets; expire after 5 idle minutes
 
 
 @dataclass(frozen=True)
-class Endpoints:
+class OverlayEndpoints:
     """The endpoints of one overlay network, as far as this node's Engine knows them."""
 
     #: The node of each address; "" for this node, and while two nodes have it because a task moves.
@@ -55,30 +55,30 @@ class Overlays(Protocol):
 
     def names(self) -> list[str]: ...
 
-    def tables(self, overlay: str, /) -> Tables: ...
+    def tables(self, overlay: str, /) -> OverlayTables: ...
 
-    def endpoints(self, overlay: str) -> Endpoints:
+    def endpoints(self, overlay: str) -> OverlayEndpoints:
         """Query the Engine, which logs an error for each endpoint that it does not list."""
 
-    def write(self, overlay: str, entry: Row, /) -> None:
+    def write(self, overlay: str, entry: FdbEntry, /) -> None:
         """Add an FDB entry, replacing any other for its MAC address."""
 
-    def remove(self, overlay: str, entry: Row, /) -> None: ...
+    def remove(self, overlay: str, entry: FdbEntry, /) -> None: ...
 
     def wait(self, timeout_s: float, /) -> bool:
         """Wait until the tables may have changed since the last call; False after the timeout."""
 
 
-def loses_rows(engine_version: str) -> bool:
+def loses_fdb_entries(engine_version: str) -> bool:
     """Whether this Engine fails to write an FDB entry if the kernel has already learned one.
 
     https://github.com/moby/moby/pull/53663 fixes that in 29.9.0. 25.0.13 got the code of 29.0.
     """
-    version = numbers(engine_version)[:3]
+    version = version_numbers(engine_version)[:3]
     return (29,) <= version < (29, 9) or (25, 0, 13) <= version < (25, 1)
 
 
-def parse_endpoints(network: JsonObject) -> Endpoints:
+def parse_endpoints(network: JsonObject) -> OverlayEndpoints:
     """Parse the response to `GET /networks/ID?verbose=true`."""
     nodes: dict[str, str] = {}
     for service in (network.get("Services") or {}).values():
@@ -89,4 +89,4 @@ def parse_endpoints(network: JsonObject) -> Endpoints:
     for container in (network.get("Containers") or {}).values():
         nodes[container["IPv4Address"].partition("/")[0]] = ""
     peers = frozenset(peer["IP"] for peer in network.get("Peers") or ())
-    return Endpoints(nodes, peers)
+    return OverlayEndpoints(nodes, peers)

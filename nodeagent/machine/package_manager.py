@@ -21,7 +21,7 @@ class Upgrade:
         return f"{self.name} {self.old} to {self.new}"
 
 
-class Updater(Protocol):
+class PackageManager(Protocol):
     """Upgrades the software on this machine. A call can take as long as it needs."""
 
     def upgrades(self) -> tuple[Upgrade, ...]:

@@ -42,7 +42,7 @@ class Space:
 
 
 @dataclass(frozen=True)
-class Answer:
+class HttpResponse:
     """An HTTP response, with any status."""
 
     status: int
@@ -51,7 +51,7 @@ class Answer:
 
 
 @dataclass(frozen=True)
-class Place:
+class WriteTarget:
     """A directory or socket that a user must be able to write to, or only to read."""
 
     path: str
@@ -62,26 +62,26 @@ class Place:
 
 
 @dataclass(frozen=True)
-class Way:
+class NetworkPath:
     """The path to a TCP port that a container on a bridge publishes; port 0: its path out."""
 
     bridge: str
     address: str  # the container's
-    inside: int = 0  # the port in the container
+    container_port: int = 0  # the port in the container
     port: int = 0  # the published port
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stage:
+class NetworkSetup:
     """The network settings that decide whether containers and other machines reach each other."""
 
-    card: str  # the interface that leads to other machines
+    interface: str  # the interface that leads to other machines
     address: str  # of this machine there, such as 10.0.0.1/16
-    outsider: str  # the address of one of those machines
+    remote_address: str  # the address of one of those machines
     bridges: Mapping[str, str]  # this machine's address on each, likewise
     settings: Mapping[str, str]  # sysctls, by their paths below /proc/sys/
     rules: Mapping[str, str]  # firewall rules, by the command that loads them
-    ways: Sequence[Way]
+    paths: Sequence[NetworkPath]
 
 
 class Probes(Protocol):
@@ -93,7 +93,7 @@ class Probes(Protocol):
     Every call ends within its `timeout_s`, multiplied by `timeout_factor`.
     """
 
-    patience: float  # 1.0; more on a machine whose CPUs are overloaded
+    timeout_factor: float  # 1.0; more on a machine whose CPUs are overloaded
 
     def read(self, path: str, max_bytes: int = 262_144) -> str | None:
         """Return the beginning of a file."""
@@ -101,7 +101,7 @@ class Probes(Protocol):
     def tail(self, path: str, max_bytes: int = 65_536) -> str | None:
         """Return the end of a file."""
 
-    def database_trouble(self, path: str) -> str:
+    def boltdb_error(self, path: str) -> str:
         """Return why a BoltDB file cannot be opened; "" if it can, or is not there."""
 
     def glob(self, pattern: str) -> tuple[str, ...]:
@@ -119,7 +119,7 @@ class Probes(Protocol):
 
     def get(
         self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send a GET request to `http://HOST:PORT/PATH`, or to `unix:SOCKET:/PATH`.
 
         Without a response, the cause of the HostError is `refused`, `timeout`, `unreachable`,
@@ -133,7 +133,9 @@ class Probes(Protocol):
     def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
         """Return the certificate that a TLS server presents, in PEM, whoever signed it."""
 
-    def ask_dns(self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4) -> str:
+    def query_dns(
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+    ) -> str:
         """Query a DNS server for records of this kind, such as A or SRV.
 
         Returns the answers, sorted and separated by spaces, or why there are none: NXDOMAIN,
@@ -146,10 +148,10 @@ class Probes(Protocol):
         This is the only method without a timeout, other than the resolver's own.
         """
 
-    def write(self, targets: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+    def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:
         """Try to write an unnamed file in each target; return an error or "" for each."""
 
-    def rehearse(self, setup: Stage) -> list[str]:
+    def probe_paths(self, setup: NetworkSetup) -> list[str]:
         """Test each path in a copy of the network, in namespaces; return an error or "" each."""
 
     def certificates(self, pem: str) -> list[JsonObject]:
@@ -159,7 +161,7 @@ class Probes(Protocol):
         1970).
         """
 
-    def pairs(self, pem: str, authorities: str) -> dict[str, bool]:
+    def verify_certificate(self, pem: str, authorities: str) -> dict[str, bool]:
         """Examine the first certificate in a text.
 
         Keys: has_key (the text has its private key, too) and is_signed (by one of `authorities`).

@@ -37,7 +37,7 @@ def fields(message: bytes) -> Iterator[tuple[int, Value]]:
         position += size
 
 
-def part(message: bytes, *path: int) -> bytes:
+def bytes_field(message: bytes, *path: int) -> bytes:
     """Return the string or nested message at a path of field numbers; empty if there is none."""
     for field in path:
         value = dict(fields(message)).get(field, b"")
@@ -47,9 +47,9 @@ def part(message: bytes, *path: int) -> bytes:
     return message
 
 
-def number(message: bytes, *path: int) -> int:
+def int_field(message: bytes, *path: int) -> int:
     """Return the integer at a path of field numbers; 0 if there is none."""
-    value = dict(fields(part(message, *path[:-1]))).get(path[-1], 0)
+    value = dict(fields(bytes_field(message, *path[:-1]))).get(path[-1], 0)
     if not isinstance(value, int):
         raise ValueError(f"no number in field {path[-1]}")
     return value

@@ -126,13 +126,13 @@ class Files(Protocol):
         The kernel releases it when the process ends, however that happens.
         """
 
-    def is_held(self, path: Path) -> bool:
+    def is_locked(self, path: Path) -> bool:
         """Whether a running process holds the lock on a file."""
 
     def watch_lock(self, path: Path, wake: Callable[[], None]) -> None:
         """Call `wake` once another process has released this lock; never if the file is missing."""
 
-    def enter(self, root: Path) -> None:
+    def chroot(self, root: Path) -> None:
         """Make `root` this process's root directory for the rest of its life.
 
         This is for inspecting a machine image. No program of the image is run and no Python module
@@ -191,7 +191,7 @@ class Systemd(Protocol):
     def unit(self, name: str) -> Unit:
         """Describe a unit; one that does not exist has `load` not-found."""
 
-    def look(self, *names: str) -> Mapping[str, Unit]:
+    def show_units(self, *names: str) -> Mapping[str, Unit]:
         """Describe several units with one call of systemctl."""
 
     def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
@@ -202,10 +202,10 @@ class Systemd(Protocol):
         """
 
     def start(self, name: str) -> None: ...
-    def begin(self, name: str) -> None:
+    def start_no_block(self, name: str) -> None:
         """Request a start and return at once; a unit that is already running continues."""
 
-    def start_soon(self, name: str) -> None:
+    def restart_no_block(self, name: str) -> None:
         """Request a start, or a restart if the unit is running, and return at once.
 
         This is for a unit whose start waits until the calling process has exited.
@@ -226,10 +226,10 @@ class Systemd(Protocol):
     def disable(self, name: str) -> None:
         """Stop a unit, and no longer start it at boot."""
 
-    def forget_at_boot(self, name: str) -> None:
+    def disable_without_stop(self, name: str) -> None:
         """No longer start a unit at boot, but leave it running if it is."""
 
-    def reload(self) -> None:
+    def daemon_reload(self) -> None:
         """Have systemd read its unit files again."""
 
     def reboot(self) -> None:
@@ -267,7 +267,7 @@ class Resolver(Protocol):
         They are the addresses of the targets of its SRV records if it has any, else its A records.
         """
 
-    def routed(self, interface: str) -> tuple[str, ...]:
+    def routing_domains(self, interface: str) -> tuple[str, ...]:
         """Return the domains that systemd-resolved routes to Consul through this interface.
 
         Needs a running systemd-resolved.
@@ -289,13 +289,13 @@ class Network(Protocol):
     def listeners(self, port: int) -> tuple[Listener, ...]:
         """List the sockets that are bound to this UDP port."""
 
-    def reaches(self, endpoint: str) -> bool:
+    def can_connect(self, endpoint: str) -> bool:
         """Whether a TCP connection to `endpoint` (`ip:port`) can be made now."""
 
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
         """Send each address a port knock with each key. It never raises, and is thread-safe."""
 
-    def cut(self, address: str, port: int) -> None:
+    def kill_connections(self, address: str, port: int) -> None:
         """Close the TCP connections from `address` to this machine's `port`."""
 
     def uplinks(self) -> tuple[str, ...]:
@@ -391,7 +391,7 @@ class Pki(Protocol):
         """Decrypt a text that `seal` encrypted for the seed's CA; None for any other text."""
 
 
-class Shell(Protocol):
+class RemoteShell(Protocol):
     """Runs commands on other machines, each given as ADDRESS or USER@ADDRESS."""
 
     def run(
@@ -404,10 +404,10 @@ class Shell(Protocol):
         differs from the known one.
         """
 
-    def known_key(self, machine: str) -> str:
+    def known_host_key(self, machine: str) -> str:
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
 
-    def is_open(self, machine: str, port: int) -> bool:
+    def is_port_reachable(self, machine: str, port: int) -> bool:
         """Whether packets to this TCP port get through all firewalls on the way.
 
         A refused connection proves that as well as an accepted one.

@@ -13,20 +13,20 @@ from threading import Event
 from typing import Protocol
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import JsonObject
 
-FILE = "config.v2.json"  # in <data-root>/containers/<id>/
+CONFIG_FILE = "config.v2.json"  # in <data-root>/containers/<id>/
 _WILDCARD_ADDRESSES = ("", "0.0.0.0")  # how the Engine writes "all addresses of this machine"
-SETTING = "SERVICE_"  # of the names of settings; other variables may be secrets
+SETTING_PREFIX = "SERVICE_"  # of the names of settings; other variables may be secrets
 _SWARM_PREFIX = "com.docker.swarm."  # of the labels that the Swarm sets
 
 
 @dataclass(frozen=True)
-class Published:
+class PublishedPort:
     """A port of a container, and the address and port of this machine that it is published on."""
 
-    inside: int
+    container_port: int
     protocol: str  # tcp | udp | sctp
     address: str  # of this machine; "" for all that it has
     port: int
@@ -40,22 +40,22 @@ class RunningContainer:
     name: str
     image: str  # as it was specified, such as `nginx:1.27`
     pid: int
-    ports: tuple[Published, ...]
+    ports: tuple[PublishedPort, ...]
     variables: tuple[tuple[str, str], ...] = ()  # the environment variables that may be settings
     labels: tuple[tuple[str, str], ...] = ()  # the labels that may be settings
     health: str = ""  # starting | healthy | unhealthy; "" without a HEALTHCHECK
     service: str = ""  # the Swarm service of which it is a task
     slot: str = ""  # its task's slot, or the node's id if the service is global
-    is_everywhere: bool = False  # not a container, but a service with ports on the routing mesh
+    is_ingress: bool = False  # not a container, but a service with ports on the routing mesh
 
 
-Tell = Callable[[tuple[RunningContainer, ...]], object]
+ContainersCallback = Callable[[tuple[RunningContainer, ...]], object]
 
 
 class Containers(Protocol):
     """The running containers of the user's Engine that publish ports."""
 
-    def watch(self, on_change: Tell, stop: Event) -> None:
+    def watch(self, on_change: ContainersCallback, stop: Event) -> None:
         """Pass all of them to `on_change` now, and again whenever one starts, changes or stops."""
 
     def watch_swarm(self, wake: Callable[[], None], stop: Event) -> None:
@@ -65,7 +65,7 @@ class Containers(Protocol):
         """
 
 
-def read(text: str) -> RunningContainer | None:
+def parse_container(text: str) -> RunningContainer | None:
     """Parse a container's file; None if it is not running, is stopping, or publishes no port.
 
     Raises ValueError, KeyError, TypeError or AttributeError if the text is not such a file.
@@ -84,7 +84,7 @@ def read(text: str) -> RunningContainer | None:
     ports = tuple(_published_ports(file))
     if not ports:
         return None
-    health = section(state, "Health").get("Status", "")
+    health = nested_object(state, "Health").get("Status", "")
     return RunningContainer(
         id=file["ID"],
         name=file["Name"].lstrip("/"),
@@ -99,17 +99,17 @@ def read(text: str) -> RunningContainer | None:
     )
 
 
-def _published_ports(file: JsonObject) -> Iterator[Published]:
+def _published_ports(file: JsonObject) -> Iterator[PublishedPort]:
     """Yield a container's ports, each with the first address at which other machines reach it.
 
     A container on the host network has no port mappings. Its ports are those that its image or `-p`
     exposes.
     """
-    network = section(file, "NetworkSettings")
+    network = nested_object(file, "NetworkSettings")
     if "host" in (network.get("Networks") or {}):
         for name in sorted(file["Config"].get("ExposedPorts") or {}):
             container_port, _, protocol = name.partition("/")
-            yield Published(int(container_port), protocol, "", int(container_port))
+            yield PublishedPort(int(container_port), protocol, "", int(container_port))
     for name, bindings in sorted((network.get("Ports") or {}).items()):
         container_port, _, protocol = name.partition("/")
         for binding in bindings or ():
@@ -117,20 +117,22 @@ def _published_ports(file: JsonObject) -> Iterator[Published]:
             if address.startswith("127.") or ":" in address:
                 continue  # loopback, or IPv6, which has a binding of its own
             host_address = "" if address in _WILDCARD_ADDRESSES else address
-            yield Published(int(container_port), protocol, host_address, int(binding["HostPort"]))
+            yield PublishedPort(
+                int(container_port), protocol, host_address, int(binding["HostPort"])
+            )
             break
 
 
-def read_service(entry: JsonObject) -> RunningContainer | None:
+def parse_service(entry: JsonObject) -> RunningContainer | None:
     """Parse an entry of `GET /services`; None if it publishes no port on the routing mesh.
 
     Ports in host mode (`mode=host`) are found in the container files of the tasks' nodes.
     """
     spec = entry["Spec"]
-    container = section(spec, "TaskTemplate", "ContainerSpec")
+    container = nested_object(spec, "TaskTemplate", "ContainerSpec")
     ports = [
-        Published(port["TargetPort"], port["Protocol"], "", port["PublishedPort"])
-        for port in section(entry, "Endpoint").get("Ports") or ()
+        PublishedPort(port["TargetPort"], port["Protocol"], "", port["PublishedPort"])
+        for port in nested_object(entry, "Endpoint").get("Ports") or ()
         if port["PublishMode"] == "ingress" and port.get("PublishedPort")
     ]
     if not ports:
@@ -141,11 +143,11 @@ def read_service(entry: JsonObject) -> RunningContainer | None:
         name=spec["Name"],
         image=container.get("Image", ""),
         pid=0,
-        ports=tuple(sorted(ports, key=lambda port: (port.inside, port.protocol))),
+        ports=tuple(sorted(ports, key=lambda port: (port.container_port, port.protocol))),
         variables=_settings_in_environment(container),
         labels=_filter_settings(labels),
         service=spec["Name"],
-        is_everywhere=True,
+        is_ingress=True,
     )
 
 
@@ -156,7 +158,7 @@ def _settings_in_environment(config: JsonObject) -> tuple[tuple[str, str], ...]:
 
 def _filter_settings(values: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     """Return the sorted pairs of name and value whose names have the prefix of settings."""
-    return tuple(sorted(pair for pair in values.items() if pair[0].startswith(SETTING)))
+    return tuple(sorted(pair for pair in values.items() if pair[0].startswith(SETTING_PREFIX)))
 
 
 def _task_slot(labels: Mapping[str, str]) -> str:

@@ -113,7 +113,7 @@ def _convert_generic(annotation: Any, value: Any, key: str) -> Any:
     arguments = typing.get_args(annotation)
     if origin is Annotated:
         converted = _convert(arguments[0], value, key)
-        return json_text.time_of(converted) if "seconds" in arguments else converted
+        return json_text.valid_seconds(converted) if "seconds" in arguments else converted
     if origin is Literal:
         if value not in arguments:
             raise ValueError(f"{key} has an unknown value")

@@ -46,14 +46,14 @@ class Redactor:
     """Removes secrets from texts, and counts them by the name of the pattern that found them."""
 
     def __init__(self) -> None:
-        self.taken: dict[str, int] = {}
+        self.counts: dict[str, int] = {}
 
     def text(self, content: str) -> str:
         """Return a text with `[redacted]` in place of each secret."""
         for rule, pattern in PATTERNS:
             content, count = pattern.subn(_replacement, content)
             if count:
-                self.taken[rule] = self.taken.get(rule, 0) + count
+                self.counts[rule] = self.counts.get(rule, 0) + count
         return content
 
     def value(self, value: Any) -> Any:

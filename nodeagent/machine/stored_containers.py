@@ -8,10 +8,10 @@ from datetime import datetime
 from typing import TypedDict
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.machine.published_containers import FILE
+from nodeagent.machine.published_containers import CONFIG_FILE
 
 MAX_CONTAINERS = 500
 #: The options of `docker update` that can stop a container, by their keys in hostconfig.json.
@@ -52,19 +52,23 @@ def read_all(probes: Probes, data_root: str) -> list[StoredContainer]:
     """
     containers = []
     probes.stat(f"{data_root}/containers")  # raises PermissionError, where `glob` finds nothing
-    for path in probes.glob(f"{data_root}/containers/*/{FILE}")[:MAX_CONTAINERS]:
+    for path in probes.glob(f"{data_root}/containers/*/{CONFIG_FILE}")[:MAX_CONTAINERS]:
         with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):
             file = json_text.parse(probes.read(path) or "")
-            host_config = json_text.parse(probes.read(path.replace(FILE, "hostconfig.json")) or "")
+            host_config = json_text.parse(
+                probes.read(path.replace(CONFIG_FILE, "hostconfig.json")) or ""
+            )
             containers.append(_parse_container(file, host_config))
     return containers
 
 
 def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContainer:
     state = file["State"]
-    labels = section(file, "Config", "Labels")
+    labels = nested_object(file, "Config", "Labels")
     mounts = {
-        target: mount for target, mount in section(file, "MountPoints").items() if mount["Source"]
+        target: mount
+        for target, mount in nested_object(file, "MountPoints").items()
+        if mount["Source"]
     }
     return {
         "id": file["ID"],
@@ -74,8 +78,8 @@ def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContain
         "service_id": labels.get("com.docker.swarm.service.id", ""),
         "state": _container_state(file),
         "pid": state["Pid"],
-        "began_at": time_of(state["StartedAt"]),
-        "ended_at": time_of(state["FinishedAt"]),
+        "began_at": parse_timestamp(state["StartedAt"]),
+        "ended_at": parse_timestamp(state["FinishedAt"]),
         "restarts": file["RestartCount"],
         "exit_code": state["ExitCode"],
         "error": state["Error"],
@@ -84,13 +88,13 @@ def _parse_container(file: JsonObject, host_config: JsonObject) -> StoredContain
         "is_passing": host_config["AutoRemove"],
         "policy": host_config["RestartPolicy"]["Name"] or "no",
         "ports": _published_ports(file, host_config),
-        "networks": sorted(section(file, "NetworkSettings", "Networks")),
+        "networks": sorted(nested_object(file, "NetworkSettings", "Networks")),
         "mounts": {target: mount["Source"] for target, mount in mounts.items()},
         "written": [
-            target for target, mount in section(file, "MountPoints").items() if mount["RW"]
+            target for target, mount in nested_object(file, "MountPoints").items() if mount["RW"]
         ],
         "logs": log_target(
-            host_config["LogConfig"]["Type"], section(host_config, "LogConfig", "Config")
+            host_config["LogConfig"]["Type"], nested_object(host_config, "LogConfig", "Config")
         ),
         "limits": {option: str(host_config.get(key) or 0) for key, option in LIMITS.items()},
     }
@@ -102,15 +106,15 @@ def _container_state(file: JsonObject) -> str:
             return state.lower()
     if file.get("HasBeenManuallyStopped"):
         return "stopped"
-    return "exited" if time_of(file["State"]["StartedAt"]) else "created"
+    return "exited" if parse_timestamp(file["State"]["StartedAt"]) else "created"
 
 
 def _published_ports(file: JsonObject, host_config: JsonObject) -> list[str]:
     """Return the published ports: those that were requested, and those that the Engine chose."""
     ports = set()
     for bindings in (
-        section(host_config, "PortBindings"),
-        section(file, "NetworkSettings", "Ports"),
+        nested_object(host_config, "PortBindings"),
+        nested_object(file, "NetworkSettings", "Ports"),
     ):
         for container_port, host_ports in bindings.items():
             for binding in host_ports or ():
@@ -129,7 +133,7 @@ def log_target(driver: str, options: JsonObject) -> list[str]:
     return [driver]
 
 
-def time_of(text: str) -> float:
+def parse_timestamp(text: str) -> float:
     """Return a timestamp of the Engine in seconds since 1970; 0 for Go's zero time."""
     if text.startswith("0001"):
         return 0.0

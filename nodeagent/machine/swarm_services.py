@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import JsonObject
 
 
@@ -23,13 +23,13 @@ class SwarmService:
     update: str = ""  # updating | paused | completed | rollback_started | …; "": none since
 
     @classmethod
-    def of(cls, entry: JsonObject) -> SwarmService:
+    def from_api(cls, entry: JsonObject) -> SwarmService:
         return cls(
             id=entry["ID"],
             version=entry["Version"]["Index"],
             spec=entry["Spec"],
             previous=entry.get("PreviousSpec"),
-            update=section(entry, "UpdateStatus").get("State", ""),
+            update=nested_object(entry, "UpdateStatus").get("State", ""),
         )
 
     @property
@@ -52,22 +52,24 @@ class SwarmService:
     @property
     def has_new_endpoint(self) -> bool:
         """Whether the last change of its spec has changed its ports or its endpoint mode."""
-        return self.previous is not None and endpoint_of(self.previous) != endpoint_of(self.spec)
+        return self.previous is not None and endpoint_settings(self.previous) != endpoint_settings(
+            self.spec
+        )
 
 
-def endpoint_of(spec: JsonObject) -> tuple[str, list[JsonObject]]:
+def endpoint_settings(spec: JsonObject) -> tuple[str, list[JsonObject]]:
     """Return a service's endpoint mode and its ports."""
-    endpoint = section(spec, "EndpointSpec")
+    endpoint = nested_object(spec, "EndpointSpec")
     return endpoint.get("Mode") or "vip", endpoint.get("Ports") or []
 
 
-def force_update(spec: JsonObject) -> int:
+def force_update_counter(spec: JsonObject) -> int:
     """Return the counter that `docker service update --force` increments."""
-    return int(section(spec, "TaskTemplate").get("ForceUpdate", 0))
+    return int(nested_object(spec, "TaskTemplate").get("ForceUpdate", 0))
 
 
 def with_force_update(spec: JsonObject, value: int) -> JsonObject:
-    return {**spec, "TaskTemplate": {**section(spec, "TaskTemplate"), "ForceUpdate": value}}
+    return {**spec, "TaskTemplate": {**nested_object(spec, "TaskTemplate"), "ForceUpdate": value}}
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,7 @@ class SwarmTask:
     ports: tuple[JsonObject, ...] = ()  # those that it publishes in host mode
 
     @classmethod
-    def of(cls, entry: JsonObject) -> SwarmTask:
+    def from_api(cls, entry: JsonObject) -> SwarmTask:
         status = entry["Status"]
         return cls(
             service_id=entry.get("ServiceID", ""),
@@ -99,7 +101,7 @@ class SwarmTask:
             error=status.get("Err", ""),
             changed_at=entry.get("UpdatedAt", ""),
             spec=entry.get("Spec") or {},
-            ports=tuple(section(status, "PortStatus").get("Ports") or ()),
+            ports=tuple(nested_object(status, "PortStatus").get("Ports") or ()),
         )
 
     @property
@@ -108,7 +110,7 @@ class SwarmTask:
 
     @property
     def constraints(self) -> list[str]:
-        return list(section(self.spec, "Placement").get("Constraints") or ())
+        return list(nested_object(self.spec, "Placement").get("Constraints") or ())
 
     @property
     def is_running(self) -> bool:

@@ -45,7 +45,7 @@ class SwarmStore:
         for kind, content in protobuf.fields(snapshot):
             if not isinstance(content, bytes):
                 raise ValueError("a number among the Swarm's objects")
-            store.objects[kind, protobuf.part(content, 1)] = content
+            store.objects[kind, protobuf.bytes_field(content, 1)] = content
         return store
 
     def dump(self) -> bytes:
@@ -60,9 +60,9 @@ class SwarmStore:
             [target] = dict(protobuf.fields(action)).keys() - {1}
             if target not in _SNAPSHOT_FIELDS:
                 raise ValueError(f"objects of a kind ({target}) that needs a newer nodeagent")
-            content = protobuf.part(action, target)
-            key = (_SNAPSHOT_FIELDS[target], protobuf.part(content, 1))
-            if protobuf.number(action, 1) == _REMOVE:
+            content = protobuf.bytes_field(action, target)
+            key = (_SNAPSHOT_FIELDS[target], protobuf.bytes_field(content, 1))
+            if protobuf.int_field(action, 1) == _REMOVE:
                 self.objects.pop(key, None)
             else:
                 self.objects[key] = content
@@ -70,29 +70,31 @@ class SwarmStore:
     def version(self, kind: str, id_: str) -> int:
         """Return an object's `Version.Index`; -1 if it does not exist."""
         content = self._find_object(kind, id_)
-        return protobuf.number(content, 2, 1, 1) if content else -1
+        return protobuf.int_field(content, 2, 1, 1) if content else -1
 
     def data(self, kind: str, id_: str) -> bytes:
         """Return the content of a secret or a config."""
-        return protobuf.part(self._find_object(kind, id_), 3, 2)
+        return protobuf.bytes_field(self._find_object(kind, id_), 3, 2)
 
-    def registry_account(self, service_id: str) -> str:
+    def registry_auth(self, service_id: str) -> str:
         """Return a service's credentials from `--with-registry-auth` as the API's header; or ""."""
-        return protobuf.part(self._find_object("service", service_id), 3, 2, 1, 10, 64).decode()
+        return protobuf.bytes_field(
+            self._find_object("service", service_id), 3, 2, 1, 10, 64
+        ).decode()
 
     def has_own_subnet(self, network_id: str) -> bool:
         """Whether a network's subnet was specified by its owner, not allocated by the Swarm."""
-        return bool(protobuf.part(self._find_object("network", network_id), 3, 5, 3))
+        return bool(protobuf.bytes_field(self._find_object("network", network_id), 3, 5, 3))
 
     @property
     def swarm_id(self) -> str:
-        return protobuf.part(self._cluster_object(), 1).decode()
+        return protobuf.bytes_field(self._cluster_object(), 1).decode()
 
     @property
     def authority(self) -> tuple[bytes, bytes]:
         """The certificate and the key of the Swarm's CA, in PEM; an external one has no key."""
-        root = protobuf.part(self._cluster_object(), 4)
-        return protobuf.part(root, 2), protobuf.part(root, 1)
+        root = protobuf.bytes_field(self._cluster_object(), 4)
+        return protobuf.bytes_field(root, 2), protobuf.bytes_field(root, 1)
 
     def with_manager(self, node_id: str, created_at: int) -> SwarmStore:
         """Return a copy with a node object for a new manager; `created_at` is in s since 1970.
@@ -106,7 +108,7 @@ class SwarmStore:
         meta = protobuf.message((1, version), (2, time), (3, time))
         spec = protobuf.message((2, _MANAGER), (3, _ACCEPTED))
         certificate = protobuf.message((1, _MANAGER), (3, protobuf.message((1, _ISSUED))), (5, id_))
-        port = protobuf.number(self._cluster_object(), _DATA_PATH_PORT)
+        port = protobuf.int_field(self._cluster_object(), _DATA_PATH_PORT)
         node = protobuf.message(
             (1, id_), (2, meta), (3, spec), (8, certificate), (9, _MANAGER), (11, port)
         )
@@ -120,12 +122,12 @@ class SwarmStore:
         that one (moby daemon/libnetwork/agent.go, `handleKeyChange`).
         """
         cluster = self._cluster_object()
-        clock = protobuf.number(cluster, _LAMPORT_CLOCK) + _LAMPORT_TICKS_SKIPPED
+        clock = protobuf.int_field(cluster, _LAMPORT_CLOCK) + _LAMPORT_TICKS_SKIPPED
         # If an integer field occurs twice in a message, the last value counts.
         return self._with_object("cluster", cluster + protobuf.message((_LAMPORT_CLOCK, clock)))
 
     def _with_object(self, kind: str, content: bytes) -> SwarmStore:
-        key = (_KINDS[kind][0], protobuf.part(content, 1))
+        key = (_KINDS[kind][0], protobuf.bytes_field(content, 1))
         return replace(self, objects={**self.objects, key: content})
 
     def _find_object(self, kind: str, id_: str) -> bytes:

@@ -21,12 +21,12 @@ _SEQUENCE = r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"
 _REMOVED = re.compile(f"{_TRUSTED_ESCAPE}|{_SEQUENCE}|[{_CONTROLS}]")
 
 
-def own(sequence: str) -> str:
+def trusted(sequence: str) -> str:
     """Mark an escape sequence as the program's own, so that `sanitize` keeps it."""
     return sequence.replace("\x1b", _TRUSTED_ESCAPE)
 
 
-def readable(text: str) -> str:
+def sanitize(text: str) -> str:
     """Return a text without control characters and escape sequences, except `trusted` ones."""
     return _REMOVED.sub(lambda found: "\x1b" if found[0] == _TRUSTED_ESCAPE else "", text)
 

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from typing import TypedDict
 
 from nodeagent.diagnose.baseline import change_report, peer_baseline
-from nodeagent.diagnose.baseline.change_report import Change
-from nodeagent.diagnose.baseline.describe_change import date
+from nodeagent.diagnose.baseline.change_report import ReportedChange
+from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.facts import Context, baseline_diff
 from nodeagent.errors import UsageError
-from nodeagent.machine.model import short_name
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 TIME_COLUMNS = 16
 
@@ -38,18 +38,18 @@ class NodeChanges(TypedDict):
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:
     """Return how this node differs from its baseline or a peer's, or its changes since a time."""
-    history = context.once(baseline_diff.load_history)
-    baseline = context.once(baseline_diff.find_baseline)
-    node = short_name(context.probes.hostname())
+    history = context.cached(baseline_diff.load_history)
+    baseline = context.cached(baseline_diff.find_baseline)
+    node = short_hostname(context.probes.hostname())
     result = NodeChanges(
         node=node, compared_with="well", sibling="", since=baseline.at, changes=[], left_out=0
     )
-    listed: list[Change] = []
+    listed: list[ReportedChange] = []
     if baseline.peer and (context.comparison.peer or not since):
         result.update({"compared_with": "sibling", "sibling": baseline.peer})
         listed = baseline_diff.CHANGES.read(context)["since"]
     elif history.latest:
-        current = context.once(baseline_diff.current_snapshot)
+        current = context.cached(baseline_diff.current_snapshot)
         if since or not baseline.at:
             result.update({"compared_with": "time", "since": max(since or 0, history.first_at)})
         if result["compared_with"] == "well":
@@ -70,7 +70,7 @@ def cluster_changes(context: Context, host: Host, since: float | None) -> list[N
     spec = context.load_spec()
     if spec.is_secured and not spec.is_server:
         raise UsageError("only a server can read other nodes' changes: run it on one")
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     nodes = []
     for key, entry in sorted(host.consul.get(f"{spec.key_prefix}nodes/").items()):
         node = key.split("/")[-2]  # a node can write only below its own name
@@ -100,8 +100,8 @@ def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
         count = len(node["changes"])
         count_text = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
         against = {
-            "well": f"since it was last seen healthy, {date(node['since'])}",
-            "time": f"since {date(node['since'])}",
+            "well": f"since it was last seen healthy, {format_time(node['since'])}",
+            "time": f"since {format_time(node['since'])}",
             "sibling": f"against {node['sibling']}, which is healthy",
             "told": "in its last snapshots",
         }

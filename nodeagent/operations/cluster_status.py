@@ -17,14 +17,14 @@ from collections.abc import Iterable
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.agent.status import MARKS, SCHEMA_VERSION, paragraph, wrapped
+from nodeagent.agent.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
 from nodeagent.errors import HostError
 from nodeagent.features.backups import status_text
-from nodeagent.machine.model import NODE_SERVICE, OWN_SERVICES, JsonObject, service_id
+from nodeagent.machine.model import NODE_SERVICE, RESERVED_SERVICE_NAMES, JsonObject, service_id
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.terminal_text import one_line, one_line_each
-from nodeagent.machine.versions import numbers
-from nodeagent.steps.records.backup_records import Summary
+from nodeagent.machine.versions import version_numbers
+from nodeagent.steps.records.backup_records import BackupSummary
 
 CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
 # With `stale`, any server answers from its own data, even without a leader.
@@ -81,7 +81,7 @@ def read(probes: Probes) -> JsonObject:
 def _backup_summary(probes: Probes) -> JsonObject | None:
     """Return this agent's latest summary of the backups; None before the node was first ready."""
     try:
-        summary = Summary.parse(probes.read(str(paths.BACKUP_SUMMARY)))
+        summary = BackupSummary.parse(probes.read(str(paths.BACKUP_SUMMARY)))
     except (HostError, OSError):
         return None
     if summary is None:
@@ -108,7 +108,7 @@ def _service_entries(
     critical = {check["ServiceName"] for check in critical_checks}
     return [
         {"name": name, "is_critical": name in critical}
-        for name in sorted(set(names) - set(OWN_SERVICES))
+        for name in sorted(set(names) - set(RESERVED_SERVICE_NAMES))
     ]
 
 
@@ -161,10 +161,10 @@ def _node_entries(members: list[JsonObject], agents: list[JsonObject]) -> list[J
         is_alive = member["Status"] == "passing"
         nodes.append(_node_entry(name, is_alive, agent_by_name.get(name)))
 
-    newest = max((numbers(node["version"]) for node in nodes), default=())
+    newest = max((version_numbers(node["version"]) for node in nodes), default=())
     for node in nodes:
         version = node["version"]
-        node["is_old"] = version != "" and numbers(version) < newest
+        node["is_old"] = version != "" and version_numbers(version) < newest
 
     nodes.sort(key=_role_and_name)
     return nodes
@@ -236,7 +236,7 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
 
 def format_table(cluster: JsonObject, columns: int) -> str:
     """Return the result of `read` as a table for a terminal `columns` wide."""
-    lines = paragraph(cluster["sentence"], columns)
+    lines = wrap_paragraph(cluster["sentence"], columns)
     nodes = cluster["nodes"]
     max_name_length = max((len(node["name"]) for node in nodes), default=0)
     max_width = max(columns - 52, 8)  # leaves 26 columns, enough for a Swarm's id
@@ -245,18 +245,18 @@ def format_table(cluster: JsonObject, columns: int) -> str:
         name = node["name"]
         role = node["role"]
         state = node["state"]
-        symbol = MARKS[STEP_STATE_BY_NODE_STATE[state]]
+        symbol = STATE_SYMBOLS[STEP_STATE_BY_NODE_STATE[state]]
         if len(name) > width:  # machines are numbered at the end
             name = f"…{name[1 - width :]}"
         head = f"  {symbol}  {name:{width}}  {role:6}  {state:8}  "
         # The state has its own column.
         message = re.sub(rf"^{state}(: | at )", "", node["sentence"])
-        lines += wrapped(head, message, "", columns)
+        lines += wrap_row(head, message, "", columns)
     services = cluster["services"]
     if services:
         critical = [service["name"] for service in services if service["is_critical"]]
         tail = f"; critical on some node: {', '.join(critical)}" if critical else ""
-        lines += paragraph(f"services: {len(services)}{tail}; see nodeagent services", columns)
+        lines += wrap_paragraph(f"services: {len(services)}{tail}; see nodeagent services", columns)
     if cluster["backups"]:
-        lines += paragraph(f"backups: {cluster['backups']['sentence']}", columns)
+        lines += wrap_paragraph(f"backups: {cluster['backups']['sentence']}", columns)
     return "\n".join(lines) + "\n"

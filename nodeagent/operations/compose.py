@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.engine import TOKEN
+from nodeagent.diagnose.facts.engine import TOKEN_VARIABLE
 from nodeagent.errors import HostError
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
@@ -119,6 +119,6 @@ def _variables_to_show(environment: list[str]) -> list[str]:
     names = []
     for assignment in environment:
         name = assignment.partition("=")[0]
-        if name == TOKEN:
+        if name == TOKEN_VARIABLE:
             names.append(name)
     return names

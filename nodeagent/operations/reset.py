@@ -14,7 +14,7 @@ from importlib import resources
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.agent.cloned_disk import BESIDE
+from nodeagent.agent.cloned_disk import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import (
     Change,
@@ -26,7 +26,7 @@ from nodeagent.converge.changes import (
     StartUnit,
 )
 from nodeagent.converge.cluster_changes import LeaveSwarm
-from nodeagent.converge.cycle import Apply, Cycle, Progress, apply_change, undo_steps
+from nodeagent.converge.cycle import Apply, Cycle, ProgressCallback, apply_change, undo_steps
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine import systemd_run
 from nodeagent.machine.protocols import Host
@@ -46,15 +46,15 @@ _DIRECTORIES_TO_PRUNE = (
     paths.ENGINE_DROP_IN.parent,
     paths.SYSTEM_ENGINE_DROP_IN.parent,
     paths.CONSUL_DROP_IN.parent,
-    paths.CONSUL_MAY_END.parent,
+    paths.CONSUL_NO_RESTART_DROP_IN.parent,
     Path("/etc/systemd/resolved.conf.d"),
     paths.GRUB_DROP_IN.parent,
     paths.DAEMON_JSON.parent,
 )
 # What the program runs in the System Engine.
 _CONTAINERS = (
-    membership.JOIN,
-    membership.MANAGER,
+    membership.JOIN_CONTAINER,
+    membership.MANAGER_CONTAINER,
     consul_config.CONTAINER,
 )
 # All that is below these is the program's.
@@ -105,14 +105,14 @@ def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
         raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent reset {options}")
 
 
-def reset(host: Host, progress: Progress, apply: Apply = apply_change) -> Cycle:
+def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -> Cycle:
     """Remove all of nodeagent, and return the result of each step's `undo`.
 
     Unless that cycle is ready, the program and its files are still there. Raises HostError when
     something outside fails, and SpecError when the spec is wrong: the steps need it to know what
     they changed. Either way the command can be repeated.
     """
-    for change in from_engines(host):
+    for change in engine_cleanup_changes(host):
         apply(change, host)
     try:
         for change in _image_removals(host):
@@ -134,7 +134,7 @@ def reset(host: Host, progress: Progress, apply: Apply = apply_change) -> Cycle:
     return cycle
 
 
-def from_engines(host: Host) -> list[Change]:
+def engine_cleanup_changes(host: Host) -> list[Change]:
     """Leave the Swarm if it is the cluster's, and remove our containers from the System Engine.
 
     A Swarm that the owner made is left alone. `seal` does the same before it makes an image.
@@ -195,13 +195,13 @@ def _own_file_removals(host: Host) -> list[Change]:
     changes += [
         RemoveFile(paths.METRICS),
         RemoveFile(paths.CLOUD_INIT_SCRIPT),
-        RemoveFile(paths.CONSUL_MAY_END),
+        RemoveFile(paths.CONSUL_NO_RESTART_DROP_IN),
         RemoveFile(paths.SYSTEM_ENGINE_DROP_IN),
         RemoveFile(paths.CONSUL_DROP_IN),
         DaemonReload(),
         Unmount(paths.SYSTEM_ENGINE_SOCKET.parent),
-        RemoveTree(mode.data_root(host) / BESIDE),
-        RemoveTree(paths.ENGINE_KEY.parent / BESIDE),
+        RemoveTree(mode.data_root(host) / QUARANTINE_DIRECTORY_NAME),
+        RemoveTree(paths.ENGINE_KEY.parent / QUARANTINE_DIRECTORY_NAME),
     ]
     # Remove Consul's data before the adoption record. With only the registrations left, a second
     # run would leave the owner's Swarm.

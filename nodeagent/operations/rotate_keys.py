@@ -80,7 +80,7 @@ class Rotation:
         """Have the Swarm make new join tokens, and publish them: the old ones become invalid."""
         consul = self.host.consul
         engine = self.host.engine
-        keys = swarm_record.Keys.of(self.spec)
+        keys = swarm_record.SwarmKeys.from_spec(self.spec)
         # What can fail comes first: until the new tokens are published, nobody can join.
         state = consul.get(keys.state).get(keys.state)
         if state is None:
@@ -114,7 +114,7 @@ class Rotation:
         entries = consul.get(self.spec.key_prefix)
         tokens = consul.tokens()
         policies = consul.policies()
-        changes = acl.forgotten(self.spec, node, entries, tokens, policies)
+        changes = acl.forget_node(self.spec, node, entries, tokens, policies)
         if not changes:
             raise UsageError(f"no machine named {node} has a token")
         for change in changes:
@@ -138,8 +138,8 @@ class Rotation:
     @property
     def _secrets_key(self) -> str:
         """The key in Consul that holds the servers' secrets after the first rotation."""
-        keys = kv_keys.Keys(self.spec.key_prefix)
-        return keys.state
+        keys = kv_keys.KvKeys(self.spec.key_prefix)
+        return keys.server_secrets
 
     def _published_entry(self) -> Entry | None:
         """Return Consul's entry with the servers' secrets; None before the first rotation."""
@@ -207,16 +207,16 @@ class Rotation:
     def _pending_nodes(self, serial: int, *, include_absent: bool) -> list[str]:
         """Return the nodes that have not applied this serial yet, as the message lists them."""
         consul = self.host.consul
-        keys = kv_keys.Keys(self.spec.key_prefix)
+        keys = kv_keys.KvKeys(self.spec.key_prefix)
         entries = consul.get(self.spec.key_prefix)
         registrations = consul.registrations(NODE_SERVICE)
-        registered = members_state.names(self.spec, registrations, entries)
+        registered = members_state.known_node_names(self.spec, registrations, entries)
         is_alive = {member.name: member.alive for member in consul.members()}
         nodes = {*registered, *is_alive}
         nodes.difference_update(self.without)
         pending_nodes = []
         for node in sorted(nodes):
-            applied = entries.get(keys.applied(node), ABSENT)
+            applied = entries.get(keys.applied_secrets(node), ABSENT)
             if not is_alive.get(node):
                 if include_absent:
                     pending_nodes.append(f"{node} (which is away)")

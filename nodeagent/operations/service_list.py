@@ -11,10 +11,10 @@ import urllib.parse
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.agent.status import MARKS, SCHEMA_VERSION, paragraph, wrapped
+from nodeagent.agent.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
 from nodeagent.errors import HostError
-from nodeagent.machine.consul_api import section
-from nodeagent.machine.model import OWN_SERVICES, JsonObject
+from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES, JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.terminal_text import one_line_each
 
@@ -40,7 +40,7 @@ def read(probes: Probes) -> JsonObject:
     """
     services = []
     for name in sorted(_get_from_consul(probes, "catalog/services")):
-        if name in OWN_SERVICES:
+        if name in RESERVED_SERVICE_NAMES:
             continue
         quoted_name = urllib.parse.quote(name, safe="")
         entries = _get_from_consul(
@@ -68,7 +68,7 @@ def _get_from_consul(probes: Probes, path: str, refusals: tuple[int, ...] = ()) 
 
 def _instance_entry(entry: JsonObject) -> JsonObject:
     service = entry["Service"]
-    meta = section(service, "Meta")
+    meta = nested_object(service, "Meta")
     address = service["Address"] or entry["Node"]["Address"]
     statuses = {check["Status"] for check in entry["Checks"]}
     worst = [status for status in ("critical", "warning") if status in statuses]
@@ -81,31 +81,31 @@ def _instance_entry(entry: JsonObject) -> JsonObject:
     }
 
 
-def text(listed: JsonObject, columns: int) -> str:
+def format_table(listed: JsonObject, columns: int) -> str:
     """Return the result of `read` as a table for a terminal `columns` wide."""
     services = listed["services"]
     if not services:
-        return "\n".join(paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
+        return "\n".join(wrap_paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
     names = [service["name"] for service in services if service["instances"]]
     name_width = min(max(map(len, names), default=0), 24)
     lines = []
     for service in services:
         name = service["name"]
         if not service["instances"]:
-            head = f"  {MARKS['failing']}  "
-            lines += wrapped(
+            head = f"  {STATE_SYMBOLS['failing']}  "
+            lines += wrap_row(
                 head,
                 f"{name[:MAX_INVALID_NAME_LENGTH]}: nobody finds a service of this name",
                 "",
                 columns,
             )
         for instance in service["instances"]:
-            symbol = MARKS[STEP_STATE_BY_HEALTH[instance["state"]]]
+            symbol = STATE_SYMBOLS[STEP_STATE_BY_HEALTH[instance["state"]]]
             if len(name) > name_width:
                 name = f"{name[: name_width - 1]}…"
             head = f"  {symbol}  {name:{name_width}}  {instance['place']:21}  "
             image = instance["image"].rpartition("/")[2]
             details = f"{instance['node']}  {image}".strip()
-            lines += wrapped(head, details, "", columns)
+            lines += wrap_row(head, details, "", columns)
             name = ""  # shown only for the first instance
     return "\n".join(lines) + "\n"

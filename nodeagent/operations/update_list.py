@@ -9,12 +9,12 @@ from functools import partial
 from typing import NamedTuple
 
 from nodeagent import paths
-from nodeagent.agent.status import SCHEMA_VERSION, paragraph
+from nodeagent.agent.status import SCHEMA_VERSION, wrap_paragraph
 from nodeagent.features.updates import rolling_update
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.update_records import Work
+from nodeagent.steps.records.update_records import UpdateJobState
 from nodeagent.steps.swarm import manage_members
 
 UPDATE_NOW_COMMAND = "sudo nodeagent update --now"
@@ -63,29 +63,29 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
     Only servers can read what is due on other nodes. Raises HostError if Consul has no leader.
     """
     own_name = host.network.hostname()
-    work = Work.parse(host.files.read(paths.UPDATES))
+    work = UpdateJobState.parse(host.files.read(paths.UPDATES))
     message = "the servers decide when this node is updated; to update it now:"
     own_list = UpdateList(
         node=own_name,
         window=spec.updates.window,
         due_by_node={own_name: work.due},
         held=work.held,
-        check_error=work.trouble,
+        check_error=work.check_error,
         next_action=NextAction(message, UPDATE_NOW_COMMAND),
     )
     if not spec.is_server:
         return own_list
 
-    state = rolling_update.look(spec, host, manage_members.observe_servers(host))
+    state = rolling_update.observe_cluster(spec, host, manage_members.observe_servers(host))
     due_by_node = {}
-    for node in sorted({own_name, *state.reports}, key=partial(rolling_update.order, state)):
+    for node in sorted({own_name, *state.reports}, key=partial(rolling_update.update_order, state)):
         due_by_node[node] = work.due if node == own_name else state.reports[node].due
     return replace(
         own_list,
         due_by_node=due_by_node,
         next_action=_next_action(spec, state),
-        updating_node=state.turn.node,
-        stop_reason=state.turn.trouble,
+        updating_node=state.slot.node,
+        stop_reason=state.slot.problem,
     )
 
 
@@ -93,22 +93,24 @@ def text(updates: UpdateList, columns: int) -> str:
     """Return the list as text for a terminal `columns` wide."""
     lines = []
     for due, nodes in itertools.groupby(updates.due_by_node, key=updates.due_by_node.__getitem__):
-        lines += paragraph(f"{', '.join(nodes)}: {', '.join(due) or 'nothing is due'}", columns)
+        lines += wrap_paragraph(
+            f"{', '.join(nodes)}: {', '.join(due) or 'nothing is due'}", columns
+        )
     if updates.held:
-        lines += paragraph(f"{updates.node} goes without: {', '.join(updates.held)}", columns)
+        lines += wrap_paragraph(f"{updates.node} goes without: {', '.join(updates.held)}", columns)
     if updates.check_error:
         message = f"{updates.node} could not check for updates: {updates.check_error}"
-        lines += paragraph(message, columns)
-    lines += paragraph(updates.next_action.message, columns)
+        lines += wrap_paragraph(message, columns)
+    lines += wrap_paragraph(updates.next_action.message, columns)
     if updates.next_action.command:  # on a line of its own, so that it can be copied
         lines.append(f"  {updates.next_action.command}")
     return "\n".join(lines) + "\n"
 
 
-def _next_action(spec: NodeSpec, state: rolling_update.TurnsState) -> NextAction:
-    slot = state.turn
-    if slot.trouble:
-        message = f"updates have stopped: {slot.trouble}; once that is fixed:"
+def _next_action(spec: NodeSpec, state: rolling_update.RollingUpdateState) -> NextAction:
+    slot = state.slot
+    if slot.problem:
+        message = f"updates have stopped: {slot.problem}; once that is fixed:"
         return NextAction(message, UPDATE_NOW_COMMAND)
     if slot.node:
         return NextAction(f"{slot.node} is updated now")

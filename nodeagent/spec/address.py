@@ -52,7 +52,7 @@ class NoAddress(HostError):
         super().__init__("find", "this node's cluster address", cause)
 
 
-def address_of(spec: Spec, host: Host) -> str:
+def node_address(spec: Spec, host: Host) -> str:
     """Return this node's cluster address; raises NoAddress.
 
     The machine's interfaces are read once per round, so all steps of a round get the same address.
@@ -126,7 +126,7 @@ class _RecordedAddress:
     address: str = ""
 
 
-def kept_address(
+def pinned_address(
     spec_address: str, interfaces: Interfaces, identity: str | None, *, is_member: bool
 ) -> str:
     """Return the address recorded for this node if it still applies, else `spec_address`.
@@ -204,6 +204,6 @@ def _ip(interface: Interface) -> IPv4Address:
     return IPv4Interface(interface.address).ip
 
 
-def interface_of(address: str, interfaces: Interfaces) -> str:
+def interface_with_address(address: str, interfaces: Interfaces) -> str:
     """Return the name of the interface that has an address; "" if none has."""
     return next((entry.name for entry in interfaces if str(_ip(entry)) == address), "")

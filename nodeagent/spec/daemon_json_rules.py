@@ -18,13 +18,18 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.machine.dockerd_flags import version_of
-from nodeagent.spec.daemon_json_schema import nearest
-from nodeagent.spec.engine_options import CLASSIC_BEFORE, STORE, FlagValues, Options
+from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.spec.daemon_json_schema import closest_match
+from nodeagent.spec.engine_options import (
+    CLUSTER_STORE_OPTIONS,
+    CLUSTER_STORE_REMOVED_IN,
+    FlagValues,
+    Options,
+)
 
 # An Engine cannot have these while it is in a native Swarm: it refuses to join, and with some of
 # them to start (moby daemon/config, `verifySwarmCompatible`).
-NOT_WITH_SWARM = ("live-restore", *STORE)
+INCOMPATIBLE_WITH_SWARM = ("live-restore", *CLUSTER_STORE_OPTIONS)
 
 # An Engine whose firewall is nftables can be in a native Swarm from this version on, if this
 # feature is on (moby daemon/config/config_linux.go, `IsSwarmCompatible`).
@@ -63,7 +68,7 @@ LOCAL_HAS_LABELS_SINCE = (29, 5)
 _MIRROR_URL = re.compile(r"https?://[^/?#@]+(/[^?#]*)?", re.IGNORECASE)
 
 
-def refusal(
+def problem_and_fix(
     options: Options,
     build: str,
     *,
@@ -81,14 +86,14 @@ def refusal(
     if reason:
         return reason, _fix_by_removing("cluster-store and cluster-advertise")
     if not is_classic:
-        for key in NOT_WITH_SWARM:
+        for key in INCOMPATIBLE_WITH_SWARM:
             if options.get(key):
                 return (
                     f"{key} in {paths.DAEMON_JSON} is {json.dumps(options[key])}, "
                     "which an Engine in Swarm mode cannot have",
                     _fix_by_removing(key),
                 )
-        if has_firewall_without_swarm(options, flags or {}, build):
+        if has_swarm_incompatible_firewall(options, flags or {}, build):
             return (
                 f"firewall-backend is nftables, with which Docker Engine {build} cannot join a "
                 "Swarm",
@@ -105,7 +110,7 @@ def _fix_by_removing(keys: str) -> str:
     return f"remove {keys} from {paths.DAEMON_JSON}, then systemctl restart docker.service"
 
 
-def has_firewall_without_swarm(options: Options, flags: FlagValues, build: str) -> bool:
+def has_swarm_incompatible_firewall(options: Options, flags: FlagValues, build: str) -> bool:
     """Whether this Engine refuses to be in a native Swarm because its firewall is nftables."""
     if _effective_value("firewall-backend", options, flags) != "nftables":
         return False
@@ -114,7 +119,7 @@ def has_firewall_without_swarm(options: Options, flags: FlagValues, build: str) 
     is_on = has_feature(options, SWARM_NFTABLES)
     for feature in flags.get("features", ()):
         is_on |= feature in (SWARM_NFTABLES, f"{SWARM_NFTABLES}=true")
-    return not (is_on and version_of(build) >= SWARM_NFTABLES_SINCE)
+    return not (is_on and major_minor(build) >= SWARM_NFTABLES_SINCE)
 
 
 def _effective_value(key: str, options: Options, flags: FlagValues) -> Any:
@@ -135,8 +140,8 @@ def has_feature(options: Options, name: str) -> bool:
 def _cluster_store_problem(options: Options, build: str, *, has_consul: bool) -> str:
     store = options.get("cluster-store")
     has_store = bool(store or options.get("cluster-advertise"))
-    if has_store and version_of(build) >= CLASSIC_BEFORE:
-        return store_removed("cluster-store", build)
+    if has_store and major_minor(build) >= CLUSTER_STORE_REMOVED_IN:
+        return store_removed_message("cluster-store", build)
     if str(store).startswith("consul:") and not has_consul:
         return (
             f"cluster-store is {json.dumps(store)}, and this build of Docker "
@@ -145,7 +150,7 @@ def _cluster_store_problem(options: Options, build: str, *, has_consul: bool) ->
     return ""
 
 
-def store_removed(key: str, build: str) -> str:
+def store_removed_message(key: str, build: str) -> str:
     """Return the message for a cluster-store option in an Engine that no longer supports it."""
     return f"{key} was removed in Docker Engine 23.0 and this is {build}"
 
@@ -182,17 +187,17 @@ def _is_misspelt_driver(driver: str) -> bool:
     """Whether a name is close to that of a built-in driver, and is not a plugin's name."""
     if driver in LOG_DRIVERS or "/" in driver:
         return False
-    return bool(nearest(driver, LOG_DRIVERS))
+    return bool(closest_match(driver, LOG_DRIVERS))
 
 
 def _has_log_option(driver: str, name: str, build: str) -> bool:
-    version = version_of(build)
+    version = major_minor(build)
     if driver == "local" and name in _OPTS_OF_LOG_LINES:
         return version >= LOCAL_HAS_LABELS_SINCE
     known = LOG_OPTS[driver]
     if name in known or name.startswith("cache-"):
         return True
-    return version > LOG_OPTS_AS_OF and not nearest(name, known)
+    return version > LOG_OPTS_AS_OF and not closest_match(name, known)
 
 
 def _can_compress(driver: str, opts: Mapping[str, str]) -> bool:

@@ -60,7 +60,7 @@ def _type_of_each_key() -> dict[str, tuple[type, str]]:
     return type_by_key
 
 
-TYPE_OF = _type_of_each_key()
+TYPE_BY_KEY = _type_of_each_key()
 KEYS_OF_SEVERAL_TYPES = ("default-shm-size",)  # a string or a number
 
 # Objects that are each one option. The keys within any other object count as options themselves
@@ -81,7 +81,7 @@ FLAT_OPTIONS = frozenset(
 # With these an Engine before 23.0 keeps its networks in Consul, for a classic Swarm.
 CLUSTER_STORE_KEYS = ("cluster-store", "cluster-advertise", "cluster-store-opts")
 
-SINCE = {  # the first version that has a key, where that is later than 20.10
+ADDED_IN = {  # the first version that has a key, where that is later than 20.10
     "http-proxy": (23, 0),
     "https-proxy": (23, 0),
     "no-proxy": (23, 0),
@@ -98,13 +98,13 @@ SINCE = {  # the first version that has a key, where that is later than 20.10
     "nri-opts": (29, 2),
     "default-stop-timeout": (29, 7),
 }
-UNTIL = {  # the first version that no longer has a key
+REMOVED_IN = {  # the first version that no longer has a key
     **dict.fromkeys(CLUSTER_STORE_KEYS, (23, 0)),
     "graph": (23, 0),
     "oom-score-adjust": (26, 0),
     "api-cors-header": (29, 0),
 }
-AS_OF = (29, 7)  # a newer Engine may have keys that are not here
+NEWEST_KNOWN_VERSION = (29, 7)  # a newer Engine may have keys that are not here
 
 # With these the Engine keeps images itself (moby daemon/graphdriver); with others, and with the
 # feature `containerd-snapshotter`, containerd does. btrfs and zfs are names of both kinds.
@@ -153,7 +153,7 @@ KEY_BY_FLAG = {
 }
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def closest_match(word: str, known: Iterable[str]) -> str:
     """Return the known word that a misspelt one clearly stands for; "" if there is none."""
     import difflib  # only a mistake needs it
 
@@ -174,7 +174,7 @@ def normalize_types(options: Any) -> Any:
     options = json.loads(json.dumps(options))  # noqa: TID251 - our own text, also of NaN
     converted = {}
     for key, value in options.items():
-        expected_type, _ = TYPE_OF.get(key, (object, ""))
+        expected_type, _ = TYPE_BY_KEY.get(key, (object, ""))
         converted[key] = _convert_to_type(expected_type, value)
     return converted
 
@@ -193,10 +193,10 @@ def _convert_to_type(kind: type, value: Any) -> Any:
     return value
 
 
-def fault(options: Mapping[str, Any]) -> str | None:
+def first_problem(options: Mapping[str, Any]) -> str | None:
     """Return a message about the first option that no Engine accepts; None if there is none."""
     for key, value in options.items():
-        problem = _type_problem(key, value) if key in TYPE_OF else _name_problem(key)
+        problem = _type_problem(key, value) if key in TYPE_BY_KEY else _name_problem(key)
         if problem:
             return problem
     for value in _keys_and_values(options):
@@ -208,7 +208,7 @@ def fault(options: Mapping[str, Any]) -> str | None:
 
 
 def _type_problem(key: str, value: Any) -> str:
-    kind, type_name = TYPE_OF[key]
+    kind, type_name = TYPE_BY_KEY[key]
     if type(value) is not kind:
         return f"{key} is {json.dumps(value)}, and has to be {type_name}"
     for entry in entries_without_quotes(key, value):
@@ -230,7 +230,7 @@ def _name_problem(key: str) -> str:
     intended_key = KEY_BY_FLAG.get(key)
     if intended_key is None:
         similar_keys = _keys_with_same_digits(key)
-        intended_key = nearest(key, similar_keys)
+        intended_key = closest_match(key, similar_keys)
     if not intended_key:
         return ""
     return f"no Engine has {key}: did you mean {intended_key}?"
@@ -239,7 +239,7 @@ def _name_problem(key: str) -> str:
 def _keys_with_same_digits(key: str) -> list[str]:
     """Return the keys with the same digits: `bip6` is not a misspelt `bip`."""
     digits = re.sub(r"\D", "", key)
-    return [known for known in TYPE_OF if re.sub(r"\D", "", known) == digits]
+    return [known for known in TYPE_BY_KEY if re.sub(r"\D", "", known) == digits]
 
 
 def _keys_and_values(value: Any) -> Iterator[Any]:

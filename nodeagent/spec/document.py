@@ -35,7 +35,7 @@ def read(path: Path) -> str:
     hint = ""
     try:
         data = input_file.read(path, MAX_BYTES + 1)
-        if input_file.is_blank(data):
+        if input_file.is_zero_filled(data):
             message = "holds only zero bytes, as a file may after a power cut"
             hint = "copy it again"
         elif len(data) > MAX_BYTES:
@@ -48,7 +48,7 @@ def read(path: Path) -> str:
     except UnicodeDecodeError as error:
         message = f"is not UTF-8 text (byte {error.start})"
         hint = "save it as UTF-8"
-    problem = Problem(input_file.name_of(path), None, "", message, hint)
+    problem = Problem(input_file.display_name(path), None, "", message, hint)
     raise SpecError((problem,))
 
 

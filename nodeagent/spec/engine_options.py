@@ -23,14 +23,14 @@ from typing import Annotated, Any
 
 from nodeagent import paths
 from nodeagent.machine import json_text, records
-from nodeagent.machine.dockerd_flags import version_of
-from nodeagent.machine.model import Word
+from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.model import CommandWord
 from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
 from nodeagent.spec.spec import Engine, Log
 
 Options = dict[str, Any]  # by their keys in daemon.json
 FlagValues = Mapping[str, Sequence[str]]  # likewise, with every value that a flag is given
-Command = Sequence[Word]  # the command line in the Engine's unit
+Command = Sequence[CommandWord]  # the command line in the Engine's unit
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
@@ -62,13 +62,18 @@ CONTAINERD_ERROR = re.compile(r"failed to dial \S*containerd|failed to start con
 # The Engine of a classic Swarm keeps its networks in Consul. SIGHUP gives it this store if it has
 # none yet, and breaks an Engine that has one (moby libnetwork/controller.go,
 # `ReloadConfiguration`).
-STORE = ("cluster-store", "cluster-advertise")
+CLUSTER_STORE_OPTIONS = ("cluster-store", "cluster-advertise")
 # The local Consul agent: the Engine accepts only one address.
-STORE_URL = f"consul://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
-CLASSIC_BEFORE = (23, 0)  # moby v23.0.0 cmd/dockerd/daemon.go: no store outside the Engine
+CLUSTER_STORE_URL = f"consul://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
+CLUSTER_STORE_REMOVED_IN = (
+    23,
+    0,
+)  # moby v23.0.0 cmd/dockerd/daemon.go: no store outside the Engine
 
 # Without these the Engine cannot be in a classic Swarm, or its port is open to anybody.
-REQUIRED_IN_CLASSIC = frozenset((*STORE, "tlsverify", "tlscacert", "tlscert", "tlskey"))
+REQUIRED_IN_CLASSIC = frozenset(
+    (*CLUSTER_STORE_OPTIONS, "tlsverify", "tlscacert", "tlscert", "tlskey")
+)
 
 # Options whose values messages may show: they go to the journal and to Consul. Any other may be a
 # secret; proxies, for one, are given with passwords.
@@ -87,7 +92,7 @@ SAFE_TO_SHOW = frozenset(
         "default-runtime",
         "bridge",
         "max-concurrent-downloads",
-        *STORE,
+        *CLUSTER_STORE_OPTIONS,
     )
 )
 
@@ -104,14 +109,14 @@ class DockerdFlag:
     """An option that the Engine's unit gives on the command line."""
 
     values: tuple[str, ...]  # one for each time that it is given
-    place: str  # the file that sets it: a unit file, or an environment file
+    source_file: str  # the file that sets it: a unit file, or an environment file
 
 
 Flags = Mapping[str, DockerdFlag]  # by their keys in daemon.json
 
 
 @dataclass(frozen=True)
-class Record:
+class EngineOptionsRecord:
     """What this program did to daemon.json, stored in `paths.ENGINE_RECORD`.
 
     A new file is unconfirmed until the Engine has been seen to run with it; see
@@ -120,26 +125,26 @@ class Record:
 
     # Our options in the newest file that was written, and in the file before that.
     options: Options = field(default_factory=dict)
-    before: Annotated[Options, records.Key("before")] = field(default_factory=dict)
+    previous_options: Annotated[Options, records.Key("before")] = field(default_factory=dict)
     # Our options in the last known good file, and its text (None: there was no file).
-    kept: Annotated[Options, records.Key("kept")] = field(default_factory=dict)
-    good: Annotated[str | None, records.Key("good")] = None
+    good_options: Annotated[Options, records.Key("kept")] = field(default_factory=dict)
+    good_text: Annotated[str | None, records.Key("good")] = None
     # The digest of the file that the Engine has not been seen to run with yet.
-    trial: Annotated[str, records.Key("trial")] = ""
+    unconfirmed_digest: Annotated[str, records.Key("trial")] = ""
     # The digest of the old file, the new file and the Engine, so that nothing is tried twice.
     attempt: str = ""
     # Why the unconfirmed file is to be rolled back.
-    fault: Annotated[str, records.Key("fault")] = ""
+    rollback_reason: Annotated[str, records.Key("fault")] = ""
     # The digest of the last attempt that failed, and the Engine's error text for it.
-    refused: Annotated[str, records.Key("refused")] = ""
-    words: Annotated[str, records.Key("words")] = ""
+    failed_attempt: Annotated[str, records.Key("refused")] = ""
+    engine_error: Annotated[str, records.Key("words")] = ""
     # The Engine does not run with the good file either, so the attempt may not be the cause.
-    is_open: Annotated[bool, records.Key("is_open")] = False
+    is_cause_unknown: Annotated[bool, records.Key("is_open")] = False
     # When the options in use were first seen to work, in s since 1970.
-    since: Annotated[float, records.Key("since")] = 0.0
+    confirmed_at: Annotated[float, records.Key("since")] = 0.0
 
     @classmethod
-    def parse(cls, text: str | None) -> Record:
+    def parse(cls, text: str | None) -> EngineOptionsRecord:
         """Return the record that `dump` wrote, an empty one for None; raises ValueError."""
         return cls() if text is None else records.load(cls, text)
 
@@ -147,20 +152,20 @@ class Record:
         """Return the text that `parse` reads."""
         return json.dumps(records.to_json(self), indent=1) + "\n"
 
-    def without_trial(self) -> Record:
+    def without_unconfirmed(self) -> EngineOptionsRecord:
         """Return the record with no unconfirmed file."""
-        return replace(self, trial="", attempt="")
+        return replace(self, unconfirmed_digest="", attempt="")
 
     @property
-    def blames_options(self) -> bool:
+    def is_failure_caused_by_options(self) -> bool:
         """Whether the last attempt failed because of its options, and not for another reason."""
-        has_other_cause = self.is_open or CONTAINERD_ERROR.search(self.words)
-        return bool(self.refused) and not has_other_cause
+        has_other_cause = self.is_cause_unknown or CONTAINERD_ERROR.search(self.engine_error)
+        return bool(self.failed_attempt) and not has_other_cause
 
     def is_ours(self, key: str, value: Any) -> bool:
         """Whether we have set an option to this value, and not the owner."""
         is_in_newest = key in self.options and self.options[key] == value
-        is_in_earlier = key in self.before and self.before[key] == value
+        is_in_earlier = key in self.previous_options and self.previous_options[key] == value
         return is_in_newest or is_in_earlier
 
 
@@ -213,7 +218,7 @@ def dump(options: Options) -> str:
     return json.dumps(options, indent=4) + "\n"
 
 
-def flags(command: Command) -> Flags:
+def parse_flags(command: Command) -> Flags:
     """Return the options on a command line of dockerd, under their names in daemon.json."""
     flags: dict[str, DockerdFlag] = {}
     for position, word in enumerate(command):
@@ -227,7 +232,7 @@ def flags(command: Command) -> Flags:
         if name in SHORT_FLAGS:
             key = SHORT_FLAGS[name]
         earlier = flags[key].values if key in flags else ()
-        flags[key] = DockerdFlag((*earlier, value), word.place)
+        flags[key] = DockerdFlag((*earlier, value), word.source_file)
     return flags
 
 
@@ -246,7 +251,7 @@ def flag_values(flags: Flags) -> FlagValues:
 
 def data_root(text: str | None, command: Command) -> Path:
     """Return where the Engine keeps its data, by its unit's command line or daemon.json's text."""
-    flag = flags(command).get("data-root")
+    flag = parse_flags(command).get("data-root")
     if flag is not None:
         return Path(flag.values[-1])
     with contextlib.suppress(ValueError):  # the step `engine` reports a damaged file
@@ -257,7 +262,7 @@ def data_root(text: str | None, command: Command) -> Path:
     return DEFAULT_DATA_ROOT
 
 
-def names_store(text: str | None) -> bool:
+def has_cluster_store(text: str | None) -> bool:
     """Whether daemon.json sets `cluster-store`; this works even if it cannot be parsed."""
     return "cluster-store" in (text or "")
 
@@ -265,7 +270,7 @@ def names_store(text: str | None) -> bool:
 # -- flat options
 
 
-def flat(options: Mapping[str, Any]) -> Options:
+def flatten(options: Mapping[str, Any]) -> Options:
     """Return the options with each entry of `log-opts`, and the overlay MTU, as separate keys."""
     flattened = dict(options)
     log_opts = flattened.pop("log-opts", {})
@@ -322,7 +327,7 @@ def _top_level_key(flat_key: str) -> str:
 # -- merging
 
 
-def classic(address: str, *, has_store: bool) -> Options:
+def classic_swarm_options(address: str, *, has_store: bool) -> Options:
     """Return the options for an Engine in a classic Swarm; the cluster store only if it is ready.
 
     The TLS options are for the Engine's TCP port, which systemd opens for it. daemon.json cannot
@@ -337,7 +342,7 @@ def classic(address: str, *, has_store: bool) -> Options:
         "tlskey": str(paths.ENGINE_CERTIFICATE),
     }
     if has_store:
-        options["cluster-store"] = STORE_URL
+        options["cluster-store"] = CLUSTER_STORE_URL
         options["cluster-advertise"] = f"{address}:{paths.ENGINE_PORT}"
     return options
 
@@ -371,7 +376,7 @@ def merge(
     engine_spec: Engine,
     dns_servers: Sequence[str],
     present: Options,
-    record: Record,
+    record: EngineOptionsRecord,
     flags: Flags,
     classic: Options,
     mtu: int | None = None,
@@ -382,12 +387,12 @@ def merge(
     The same goes for the cluster store and TLS of a classic Swarm. Our defaults (log rotation, DNS
     servers, MTU) yield to the owner's values, in the file or on the command line.
 
-    `dns_servers` are the DNS servers for containers. `classic` is the result of
+    `dns_servers` are the DNS servers for containers. `classic_swarm_options` is the result of
     `classic_swarm_options`, or {} for a node in a native Swarm. `mtu` is for overlay networks, if
     they need one.
     """
-    flat_file = flat(present)
-    flat_spec = flat(engine_spec.options or {})
+    flat_file = flatten(present)
+    flat_spec = flatten(engine_spec.options or {})
     desired_options = _desired_log_options(engine_spec, flat_file, record, flags)
     if dns_servers:
         dns = _desired_dns_servers(dns_servers, flat_file, record)
@@ -422,7 +427,7 @@ def merge(
 
 
 def _desired_log_options(
-    engine_spec: Engine, flat_file: Options, record: Record, flags: Flags
+    engine_spec: Engine, flat_file: Options, record: EngineOptionsRecord, flags: Flags
 ) -> _DesiredOptions:
     """Return the spec's log options; without any, our defaults, unless the owner has set some."""
     if engine_spec.log is not None:
@@ -446,7 +451,7 @@ def _log_options(log: Log) -> Options:
 
 
 def _desired_dns_servers(
-    dns_servers: Sequence[str], flat_file: Options, record: Record
+    dns_servers: Sequence[str], flat_file: Options, record: EngineOptionsRecord
 ) -> list[str]:
     """Return the servers, in the order of the file if they are the same.
 
@@ -467,8 +472,8 @@ def _conflict_with_owner(
     if flag is not None:
         if _flag_sets_value(flag, key, desired.value):
             return None
-        owners_setting = f"--{_top_level_key(key)}={','.join(flag.values)} in {flag.place}"
-        return _conflict(key, owners_setting, desired.value, flag.place)
+        owners_setting = f"--{_top_level_key(key)}={','.join(flag.values)} in {flag.source_file}"
+        return _conflict(key, owners_setting, desired.value, flag.source_file)
     if key not in owners_options or owners_options[key] == desired.value:
         return None
     owners_setting = f"{json.dumps(owners_options[key])} in {paths.DAEMON_JSON}"
@@ -500,24 +505,24 @@ def _flag_sets_value(flag: DockerdFlag, key: str, value: Any) -> bool:
 # -- what is ours, and what has changed
 
 
-def ours(options: Options, old_file: Options, record: Record) -> Options:
+def our_options(options: Options, old_file: Options, record: EngineOptionsRecord) -> Options:
     """Return our options in a new file, flat: those that differ from the old file, or were ours."""
-    old = flat(old_file)
+    old = flatten(old_file)
     ours = {}
-    for key, value in flat(options).items():
+    for key, value in flatten(options).items():
         is_new = key not in old or old[key] != value
         if is_new or record.is_ours(key, value):
             ours[key] = value
     return ours
 
 
-def owners_alone(present: Options, record: Record) -> Options:
+def without_our_options(present: Options, record: EngineOptionsRecord) -> Options:
     """Return what daemon.json holds without our options."""
-    owners_options = _without_ours(flat(present), record)
+    owners_options = _without_ours(flatten(present), record)
     return _unflatten(owners_options, present)
 
 
-def _without_ours(flattened: Options, record: Record) -> Options:
+def _without_ours(flattened: Options, record: EngineOptionsRecord) -> Options:
     owners_options = {}
     for key, value in flattened.items():
         if not record.is_ours(key, value):
@@ -525,13 +530,13 @@ def _without_ours(flattened: Options, record: Record) -> Options:
     return owners_options
 
 
-def plain(value: Any) -> Any:
+def normalize_for_comparison(value: Any) -> Any:
     """Return a value in a form in which daemon.json and GET /info can be compared.
 
     The Engine reports lists in any order, and appends a slash to the URL of a mirror.
     """
     if isinstance(value, list):
-        entries = [json.dumps(plain(entry), sort_keys=True) for entry in value]
+        entries = [json.dumps(normalize_for_comparison(entry), sort_keys=True) for entry in value]
         return sorted(entries)
     if isinstance(value, str):
         return value.rstrip("/")
@@ -540,13 +545,13 @@ def plain(value: Any) -> Any:
 
 def is_same(one_file: Options, other_file: Options) -> bool:
     """Whether two files have the same options; empty `log-opts` count as none."""
-    return flat(one_file) == flat(other_file)
+    return flatten(one_file) == flatten(other_file)
 
 
 def loses_dns_in_reload(build: str) -> bool:
     """Whether a SIGHUP leaves the containers that this Engine starts later without DNS servers."""
     first, fixed = VERSIONS_LOSING_DNS_ON_RELOAD
-    return first <= version_of(build) < fixed
+    return first <= major_minor(build) < fixed
 
 
 def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> bool:
@@ -554,13 +559,13 @@ def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> b
 
     `has_store`: it already stores its networks in Consul, and cannot switch to another store.
     """
-    old = flat(old_file)
-    new = flat(new_file)
+    old = flatten(old_file)
+    new = flatten(new_file)
     changed: set[str] = set()
     for key in old.keys() | new.keys():
         if old.get(key) != new.get(key):
             changed.add(key)
     reloadable = set(RELOADABLE)
-    if not has_store and old.keys().isdisjoint(STORE):
-        reloadable |= set(STORE)
+    if not has_store and old.keys().isdisjoint(CLUSTER_STORE_OPTIONS):
+        reloadable |= set(CLUSTER_STORE_OPTIONS)
     return changed <= reloadable & new.keys()  # SIGHUP does not reset a removed option

@@ -30,7 +30,13 @@ from typing import Any, Literal, NamedTuple, get_args
 from nodeagent import paths
 from nodeagent.errors import HostError, Problem, Secret, SpecError
 from nodeagent.machine import json_text, records
-from nodeagent.machine.adapters.input_file import STANDARD_INPUT, decode, is_blank, name_of, read
+from nodeagent.machine.adapters.input_file import (
+    STANDARD_INPUT,
+    decode,
+    display_name,
+    is_zero_filled,
+    read,
+)
 from nodeagent.machine.model import Certificate, JsonObject
 from nodeagent.machine.protocols import Files, Pki
 from nodeagent.spec.spec import Cluster, Role
@@ -38,7 +44,7 @@ from nodeagent.spec.spec import Cluster, Role
 Purpose = Literal["gossip", "tokens", "ca"]
 PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
 # The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
-ENGINE_LIFETIME_S = 365 * 86400
+ENGINE_CERTIFICATE_LIFETIME_S = 365 * 86400
 # As long as the CA's lifetime: the workers' certificate only proves membership of the cluster.
 WORKER_CERTIFICATE_LIFETIME_S = 20 * 365 * 86400.0
 
@@ -88,7 +94,7 @@ def new(pki: Pki, now: float) -> ServerSecrets:
 
 def for_workers(server: ServerSecrets, cluster: Cluster, pki: Pki, now: float) -> WorkerSecrets:
     """Return what workers of the same cluster get, with a new certificate."""
-    server_keys = keys(server, pki)
+    server_keys = derive_keys(server, pki)
     # Nothing checks this name, but it must be valid even if the datacenter is `metadata:region`.
     datacenter = cluster.datacenter.rpartition(":")[2]
     names = (f"worker.{datacenter}.{cluster.domain}",)
@@ -117,18 +123,18 @@ def gossip_key(pki: Pki, seed: Secret) -> Secret:
     return _as_base64(pki.derive(seed, "gossip"))
 
 
-def token(pki: Pki, seed: Secret, kind: str) -> Secret:
+def derive_token(pki: Pki, seed: Secret, kind: str) -> Secret:
     """Return a token for Consul in the form of a UUID; each `kind` gives a different one."""
     return _as_uuid(pki.derive(seed, kind, 16))
 
 
-def generation(pki: Pki, seed: Secret) -> str:
+def token_generation(pki: Pki, seed: Secret) -> str:
     """Return a public name for the tokens that derive from `seed`."""
     return pki.derive(seed, "generation", 4).hex()
 
 
 @dataclass(frozen=True)
-class Keys:
+class DerivedKeys:
     """The keys that are derived from a node's secrets."""
 
     gossip: tuple[Secret, ...]  # all that are accepted; the first is in use
@@ -137,14 +143,14 @@ class Keys:
     server_token: Secret | None = None  # only on servers; it has all permissions in Consul
 
 
-def keys(secrets: Secrets, pki: Pki) -> Keys:
+def derive_keys(secrets: Secrets, pki: Pki) -> DerivedKeys:
     """Derive the keys that this node uses.
 
     New workers enrol with the newest generation of tokens from the start of a rotation on. Servers
     change to their new token only in the phase `switched`, because Consul must know it first.
     """
     if isinstance(secrets, WorkerSecrets):
-        return Keys(
+        return DerivedKeys(
             gossip=(secrets.gossip_key,),
             enrolment=secrets.enrolment,
             generation=secrets.generation,
@@ -155,11 +161,11 @@ def keys(secrets: Secrets, pki: Pki) -> Keys:
     newest = in_use
     if secrets.phase == "spread":
         newest = token_seeds[-1]
-    return Keys(
+    return DerivedKeys(
         gossip=tuple(gossip_key(pki, seed) for seed in gossip_seeds),
-        enrolment=token(pki, newest, "enrolment token"),
-        generation=generation(pki, newest),
-        server_token=token(pki, in_use, "server token"),
+        enrolment=derive_token(pki, newest, "enrolment token"),
+        generation=token_generation(pki, newest),
+        server_token=derive_token(pki, in_use, "server token"),
     )
 
 
@@ -219,7 +225,7 @@ def node_token(generated_token: Secret, node: str) -> Secret:
     return _hash_as_uuid(f"nodeagent 1 {node} {generated_token.reveal()}")
 
 
-def own_token(keys: Keys, own: NodeTokens, node: str) -> Secret | None:
+def own_token(keys: DerivedKeys, own: NodeTokens, node: str) -> Secret | None:
     """Return this node's Consul token; None on a worker that has none yet."""
     if keys.server_token or not own.in_use:
         return keys.server_token
@@ -282,7 +288,7 @@ def engine_authorities(server: ServerSecrets, pki: Pki) -> tuple[EngineAuthority
     return tuple(authorities)
 
 
-def parts(pem: str, kind: str) -> tuple[str, ...]:
+def pem_blocks(pem: str, kind: str) -> tuple[str, ...]:
     """Return the blocks of one kind, such as CERTIFICATE or PRIVATE KEY, in a PEM text."""
     frame = f"-----BEGIN {kind}-----\n.*?-----END {kind}-----\n"
     return tuple(re.findall(frame, pem, re.DOTALL))
@@ -327,7 +333,7 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
     """
     if file == STANDARD_INPUT:
         text = read(file).decode("utf-8", "surrogateescape")
-        return parse(text, name_of(file), role, pki)
+        return parse(text, display_name(file), role, pki)
     if files.is_private(file):
         text = files.read(file) or ""
         return parse(text, str(file), role, pki)
@@ -402,7 +408,7 @@ def _parse_object(text: str, role: Role) -> JsonObject:
         data = text.encode("utf-8", "surrogateescape")  # the file's bytes
         if not data.strip():
             raise _InvalidSecrets("", "is empty")
-        if is_blank(data):
+        if is_zero_filled(data):
             raise _InvalidSecrets("", "holds only zero bytes, as a file may after a power cut")
         content = json_text.parse(decode(data))
     except UnicodeError:

@@ -63,7 +63,7 @@ def _seconds(text: str) -> int:
 # machines are created from that file and get the image's name in their spec. Consul's Community
 # Edition gets fixes only in its newest version.
 FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
-NEW_IMAGE = "hashicorp/consul:2.1"
+NEW_CONSUL_IMAGE = "hashicorp/consul:2.1"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +80,7 @@ class Consul:
     )
     image: str = _key(
         value_types.IMAGE,
-        f"the image with Consul; a new cluster without it gets {NEW_IMAGE}",
+        f"the image with Consul; a new cluster without it gets {NEW_CONSUL_IMAGE}",
         FIRST_CONSUL_IMAGE,
     )
     archive: str | None = _key(
@@ -448,17 +448,17 @@ class Spec(Cluster):
         return self.machine == "disposable" and not self.is_server
 
 
-def load(path: Path, as_: type[T], default_image: str = NEW_IMAGE) -> T:
+def load(path: Path, as_: type[T], default_image: str = NEW_CONSUL_IMAGE) -> T:
     """Read a `Spec` or `Cluster` from a YAML file; `-` is standard input.
 
     Raises SpecError with all problems of the file, each with its line.
     """
     text = document.read(path)
     kind: Any = as_  # mypy does not consider a type hashable
-    return typing.cast(T, _parse_cached(text, input_file.name_of(path), kind, default_image))
+    return typing.cast(T, _parse_cached(text, input_file.display_name(path), kind, default_image))
 
 
-def parse(text: str, file: str, as_: type[T], default_image: str = NEW_IMAGE) -> T:
+def parse(text: str, file: str, as_: type[T], default_image: str = NEW_CONSUL_IMAGE) -> T:
     """Read a `Spec` or `Cluster` from YAML text; `file` is its name for error messages.
 
     `default_image` is for a cluster file that names no image of Consul.

@@ -222,7 +222,7 @@ def _options_hint(value: Any) -> str | None:
             return f"{key} cannot be given here: {FORBIDDEN_OPTIONS[key]}"
         if option is None:
             return f"{key} has no value"
-    return daemon_json_schema.fault(value)
+    return daemon_json_schema.first_problem(value)
 
 
 _NODE_LABEL = r"(?!nodeagent\.)[A-Za-z_][A-Za-z0-9_.-]{0,62}"
@@ -230,7 +230,7 @@ _NODE_LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
 MAX_LABELS = 32
 
 
-def labels_fault(value: Any) -> str | None:
+def labels_error_hint(value: Any) -> str | None:
     """Validate a node's labels."""
     if not isinstance(value, dict):
         return ""
@@ -328,7 +328,7 @@ LABELS = ValueType(
         "propertyNames": {"pattern": f"^{_NODE_LABEL}$"},
         "additionalProperties": {"type": "string", "pattern": f"^{_NODE_LABEL_VALUE}$"},
     },
-    labels_fault,
+    labels_error_hint,
 )
 ALLOWED_LABEL = string_matching(
     rf"{_NODE_LABEL}(={_NODE_LABEL_VALUE})?", "a label's name, or NAME=VALUE"

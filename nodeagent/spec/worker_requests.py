@@ -28,7 +28,7 @@ def request_id(token: Secret) -> str:
 
 
 @dataclass(frozen=True)
-class Request:
+class TokenRequest:
     """A worker's request for a token of its own, and the servers' answer."""
 
     id: str  # a digest of the token
@@ -37,9 +37,9 @@ class Request:
     answer: str = ""  # ADMITTED, or the reason for a refusal
 
     @classmethod
-    def parse(cls, text: str | None) -> Request | None:
+    def parse(cls, text: str | None) -> TokenRequest | None:
         """Return None if it is invalid: anybody with the user-data's token can write the key."""
-        request = _parse_complete(Request, text)
+        request = _parse_complete(TokenRequest, text)
         if request is None:
             return None
         if not (request.generation + request.sealed + request.answer).isprintable():

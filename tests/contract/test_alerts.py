@@ -12,7 +12,7 @@ import yaml
 from nodeagent import cli, paths
 from nodeagent.agent import metrics
 from tests import programs
-from tests.unit.agent.test_status import ABOUT, STORIES, status_after
+from tests.unit.agent.test_status import ABOUT, SCENARIOS, status_after
 
 EXAMPLE = Path(__file__).parents[2] / "examples/production"
 NODE = 'job="node",instance="server1"'
@@ -25,7 +25,7 @@ FREE = 'node_filesystem_avail_bytes{fstype="ext4"}'
 
 def agents_series(scenario: str = "ready", days_valid: int = 30) -> dict[str, str]:
     """What the agent really writes, as series that stay the same for 200 minutes."""
-    text = metrics.render(ABOUT, status_after(STORIES[scenario]), {"consul": days_valid * DAY_S})
+    text = metrics.render(ABOUT, status_after(SCENARIOS[scenario]), {"consul": days_valid * DAY_S})
     samples = [line.rpartition(" ") for line in text.splitlines() if not line.startswith("#")]
     return {name: f"{value}x200" for name, _, value in samples}
 

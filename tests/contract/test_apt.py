@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.features.updates.step import GUARDS
+from nodeagent.features.updates.step import EXCLUSION_FILES
 from nodeagent.machine.adapters.apt import Apt
 from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.package_manager import Upgrade
@@ -133,7 +133,7 @@ def test_what_apt_keeps_back_is_told(apt_root: Path, needs: str) -> None:
 
 def test_unattended_upgrades_leaves_the_engines_packages_alone(apt_root: Path) -> None:
     """It takes its settings from apt, and matches names as Python does (its README)."""
-    path, text = GUARDS[Path("/usr/bin/unattended-upgrade")]
+    path, text = EXCLUSION_FILES[Path("/usr/bin/unattended-upgrade")]
     (apt_root / "etc/apt/apt.conf.d" / path.name).write_text(text, "utf-8")
     printed = subprocess.run(["apt-config", "dump"], capture_output=True, text=True, check=True)
     settings = printed.stdout
@@ -149,7 +149,7 @@ def test_unattended_upgrades_leaves_the_engines_packages_alone(apt_root: Path) -
 def test_needrestart_leaves_the_engines_alone(tmp_path: Path) -> None:
     """Its settings are a program in Perl, and it goes by the first pattern that matches a unit."""
     programs.need("perl", package="perl-base")
-    _, text = GUARDS[NEEDRESTART.parent]
+    _, text = EXCLUSION_FILES[NEEDRESTART.parent]
     file = tmp_path / "nodeagent.conf"
     file.write_text(text, "utf-8")
     ask = """

@@ -26,7 +26,7 @@ def test_damaged_databases_are_told_from_whole_ones(
     machine = machines[0]
     machine.sh("docker info >/dev/null")  # starts the Engine, which makes them
     original = Path(f"/proc/{machine.leader}/root/var/lib/{name}")
-    database_error = LocalProbes().database_trouble
+    database_error = LocalProbes().boltdb_error
     assert database_error(str(original)) == ""
     assert database_error(str(tmp_path / "absent")) == ""
     copy = tmp_path / "copy.db"

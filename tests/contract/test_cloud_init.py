@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from nodeagent.steps.node.identity import NO_INSTANCE
+from nodeagent.steps.node.identity import PLACEHOLDER_INSTANCE_IDS
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
@@ -21,4 +21,4 @@ def test_ids_that_it_gives_to_many_machines_name_none(name: str) -> None:
     text = "\n".join(path.read_text("utf-8") for path in top.glob("*.py"))
     shared = set(re.findall(r"""["'](iid-[a-z0-9-]+)["']""", text))
     assert "iid-datasource" in shared, "they can be found"
-    assert shared <= set(NO_INSTANCE)
+    assert shared <= set(PLACEHOLDER_INSTANCE_IDS)

@@ -87,9 +87,9 @@ def test_a_new_machine_gets_the_program_at_its_first_try(
 @pytest.fixture
 def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fewer clients and a shorter timeout, so that a test ends soon; a busy machine may stall."""
-    monkeypatch.setattr(file_server, "MAX_AT_ONCE", 4)
-    monkeypatch.setattr(file_server, "PATIENCE_S", 0.5)
-    monkeypatch.setattr(connection_limits, "AHEAD_S", 60.0)
+    monkeypatch.setattr(file_server, "MAX_CLIENTS", 4)
+    monkeypatch.setattr(file_server, "MAX_LAG_S", 0.5)
+    monkeypatch.setattr(connection_limits, "MAX_CREDIT_S", 60.0)
 
 
 @pytest.mark.usefixtures("narrow", "port")
@@ -138,11 +138,11 @@ def test_a_hundred_machines_that_boot_at_once_all_get_it(port: int, program: Pat
 def test_one_too_many_asks_again_and_interrupts_nobody(
     port: int, program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_limits, "AHEAD_S", 60.0)
+    monkeypatch.setattr(connection_limits, "MAX_CREDIT_S", 60.0)
     request = REQUEST % program.name.encode()
     with ExitStack() as loading:
         machines = []
-        for address in addresses(file_server.MAX_AT_ONCE):
+        for address in addresses(file_server.MAX_CLIENTS):
             machines.append(loading.enter_context(connect(port, address, request)))
             assert receive(machines[-1], 200_000) == 200_000, "it has begun"
         assert download(port, "127.0.0.2", program.name, tries=3) == (3, 0)

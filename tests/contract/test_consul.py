@@ -26,30 +26,34 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.errors import Denied, HostError, NoAnswer, Secret
-from nodeagent.features.services.container_services import NEVER, PublishedService, offer_of
+from nodeagent.errors import AccessDenied, HostError, NoAnswer, Secret
+from nodeagent.features.services.container_services import (
+    ENDLESS_TTL,
+    PublishedService,
+    derive_services,
+)
 from nodeagent.machine.adapters import consul as adapter
 from nodeagent.machine.adapters.consul import TIMEOUT_S, LocalConsul
-from nodeagent.machine.adapters.consul_services import DEFINITION, parse_service
+from nodeagent.machine.adapters.consul_services import CHECK_META_KEY, parse_service
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.adapters.probes import LocalProbes
 from nodeagent.machine.adapters.resolver import DnsResolver
 from nodeagent.machine.consul_protocol import ConsulAgent
 from nodeagent.machine.model import (
-    CONTAINER_DIGEST,
     CONTAINER_ID_PREFIX,
+    DEFINITION_DIGEST_KEY,
     ContainerState,
     Health,
     JsonObject,
     Op,
     Policy,
-    Registered,
+    RegisteredContainer,
     Service,
     Token,
 )
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
-from nodeagent.machine.published_containers import Published, RunningContainer
+from nodeagent.machine.published_containers import PublishedPort, RunningContainer
 from nodeagent.operations import cluster_status, service_list
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import node_token
@@ -90,7 +94,7 @@ OTHER = "worker3"  # the other node's name
 # A worker's own token, but with every right: what one with few may do is asked of another one.
 OWN = Secret(str(uuid.uuid4()))
 SHOWN = node_token(OWN, OTHER)  # what comes of it under this name
-EVERYBODY, ENROLMENT, CONTAINERS = acl.policies(SPEC)
+EVERYBODY, ENROLMENT, CONTAINERS = acl.cluster_policies(SPEC)
 
 
 @dataclass
@@ -115,12 +119,12 @@ class Rig:
 
 def prepare(agent: ConsulAgent) -> None:
     """Make what the servers' program makes first: what everybody may see, and the tokens."""
-    for policy in acl.policies(SPEC):
+    for policy in acl.cluster_policies(SPEC):
         agent.put_policy(policy)
     for token in acl.shared_tokens(SPEC, server_secrets(), PKI):
         agent.put_token(token)
-    agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT,), "the other node", SHOWN))
-    agent.put_token(Token(acl.ANONYMOUS, (EVERYBODY.name,), "Anonymous Token"))
+    agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT_POLICY,), "the other node", SHOWN))
+    agent.put_token(Token(acl.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
 
 
 def fake_rig() -> Rig:
@@ -246,7 +250,7 @@ def test_members_are_distinguished(rig: Rig) -> None:
 @pytest.mark.parametrize("definition", ["ttl x", "ttl -1", f"ttl {'9' * 5000}", "tcp", "", "ttl"])
 def test_what_a_workers_root_registers_is_read(definition: str) -> None:
     """It may register what it likes, and servers look at that in every round."""
-    meta = {DEFINITION: definition}
+    meta = {CHECK_META_KEY: definition}
     entry = {"Service": "nodeagent", "Port": 0, "Tags": None, "Meta": meta}
     assert parse_service(entry) == Service("nodeagent", 0, (), {}, ttl_s=0)
 
@@ -263,10 +267,10 @@ def test_a_service_is_known_by_its_nodes_and_whether_it_passes(rig: Rig) -> None
             return found == {node.node_name: service} or Waiting(found)
 
         wait_until(synced, CONVERGE_S, "the registration to be in the catalogue")
-        assert rig.agent.passing("nodeagent") == {node.node_name}
+        assert rig.agent.passing_nodes("nodeagent") == {node.node_name}
         rig.other.update_ttl_check(service.id, "critical", "contract")
         wait_until(
-            lambda: not rig.agent.passing("nodeagent") or Waiting("it passes"),
+            lambda: not rig.agent.passing_nodes("nodeagent") or Waiting("it passes"),
             CONVERGE_S,
             "failure",
         )
@@ -304,7 +308,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     assert connection.getresponse().status == 200
     connection.close()
     assert real_rig.agent.registrations("nodeagent") == {}
-    assert real_rig.agent.passing("nodeagent") == frozenset()
+    assert real_rig.agent.passing_nodes("nodeagent") == frozenset()
     real_rig.agent.register(own)
     try:
 
@@ -313,7 +317,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
             return found == {server.node_name: own} or Waiting(found)
 
         wait_until(synced, CONVERGE_S, "the server's own registration")
-        assert real_rig.agent.passing("nodeagent") == {server.node_name}
+        assert real_rig.agent.passing_nodes("nodeagent") == {server.node_name}
     finally:
         real_rig.agent.deregister(own.id)
 
@@ -546,9 +550,9 @@ def container_service(name: str = "web", status: str = "passing", digest: str = 
         "Address": "127.0.0.3",
         "Port": 8080,
         "Tags": ["blue"],
-        "Meta": {CONTAINER_DIGEST: digest},
+        "Meta": {DEFINITION_DIGEST_KEY: digest},
         "Checks": [
-            {"CheckID": f"health:{digest}", "TTL": NEVER, "Status": status},
+            {"CheckID": f"health:{digest}", "TTL": ENDLESS_TTL, "Status": status},
             {"Name": "port", "TCP": "127.0.0.3:9", "Interval": "1h", "Status": "passing"},
         ],
     }
@@ -557,13 +561,19 @@ def container_service(name: str = "web", status: str = "passing", digest: str = 
 def test_a_containers_service_is_distinguished_from_the_nodes(rig: Rig) -> None:
     service = container_service()
     rig.agent.register_container(service)
-    assert rig.agent.container_services() == {service["ID"]: Registered("1", is_critical=False)}
+    assert rig.agent.container_services() == {
+        service["ID"]: RegisteredContainer("1", is_critical=False)
+    }
     assert rig.agent.services() == {}
     rig.agent.register_container(container_service(status="critical", digest="2"))
-    assert rig.agent.container_services() == {service["ID"]: Registered("2", is_critical=True)}
+    assert rig.agent.container_services() == {
+        service["ID"]: RegisteredContainer("2", is_critical=True)
+    }
     without_checks = {**service, "Checks": []}
     rig.agent.register_container(without_checks)
-    assert rig.agent.container_services() == {service["ID"]: Registered("1", is_critical=False)}
+    assert rig.agent.container_services() == {
+        service["ID"]: RegisteredContainer("1", is_critical=False)
+    }
     rig.agent.deregister(service["ID"])
     assert rig.agent.container_services() == {}
 
@@ -628,7 +638,7 @@ def test_a_name_in_capitals_is_another_service(rig: Rig) -> None:
     wait_until(is_synced, CONVERGE_S, "both in the catalogue")
     assert rig.agent.instances(service.name) == {f"{rig.address}:1": True}
     assert list(rig.agent.registrations(service.name).values()) == [service]
-    assert len(rig.agent.passing(service.name)) == 1
+    assert len(rig.agent.passing_nodes(service.name)) == 1
     rig.agent.deregister(service.id)
     rig.other.deregister(other.id)
 
@@ -646,7 +656,7 @@ def test_a_ttl_update_needs_a_ttl_check(rig: Rig) -> None:
 class Nobody(LocalProbes):
     """Somebody without a token, at the other node's Consul."""
 
-    def get(self, url: str, *rest: Any, **more: Any) -> Answer:
+    def get(self, url: str, *rest: Any, **more: Any) -> HttpResponse:
         return super().get(url.replace(":8500/", ":18503/"), *rest, **more)
 
 
@@ -688,10 +698,10 @@ def offer(port: int, **settings: str) -> PublishedService:
         name="web",
         image="nginx",
         pid=1,
-        ports=(Published(80, "tcp", "", port),),
+        ports=(PublishedPort(80, "tcp", "", port),),
         labels=tuple(settings.items()),
     )
-    [service] = offer_of(container, "127.0.0.1").services
+    [service] = derive_services(container, "127.0.0.1").services
     return service
 
 
@@ -729,7 +739,7 @@ def test_a_name_that_is_none_hides_no_other(real_rig: Rig) -> None:
         return (is_complete and endpoints["web"] == [own_endpoint]) or Waiting(endpoints)
 
     wait_until(is_listed, CONVERGE_S, "a list of all services")
-    assert "shop//web: nobody finds" in service_list.text(service_list.read(Nobody()), 80)
+    assert "shop//web: nobody finds" in service_list.format_table(service_list.read(Nobody()), 80)
     for id_ in real_rig.agent.container_services():
         real_rig.agent.deregister(id_)
 
@@ -765,7 +775,7 @@ def test_nobody_can_read_what_a_check_was_answered(real_rig: Rig) -> None:
             return check.get("Output") or Waiting(check)
 
         said = wait_until(output, CONVERGE_S, "the check's answer")
-    assert said == f"HTTP GET http://{service.place}/health: 200 OK Output: e"
+    assert said == f"HTTP GET http://{service.endpoint}/health: 200 OK Output: e"
     real_rig.agent.deregister(service.id)
 
 
@@ -813,7 +823,7 @@ def restricted(rig: Rig, policy: Policy) -> ConsulAgent:
     return rig.showing(secret)
 
 
-KEYS = kv_keys.Keys(SPEC.key_prefix)
+KEYS = kv_keys.KvKeys(SPEC.key_prefix)
 
 
 def denied(call: Callable[[], object]) -> bool:
@@ -886,7 +896,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
     agent = rig.showing(secret)
     assert agent.knows_token()
     assert denied(agent.tokens)
-    more = replace(token, policies=tuple(sorted((policy.name, acl.MANAGEMENT))))
+    more = replace(token, policies=tuple(sorted((policy.name, acl.MANAGEMENT_POLICY))))
     rig.agent.put_token(replace(more, secret=None))
     assert rig.agent.tokens()[accessor] == replace(more, secret=None)
     assert accessor in agent.tokens()
@@ -920,30 +930,38 @@ def test_a_deleted_token_is_known_no_more_and_is_not_missed(rig: Rig, policy: Po
 
 
 def test_the_token_of_whoever_shows_none_can_be_given_policies(rig: Rig) -> None:
-    before = rig.agent.tokens()[acl.ANONYMOUS]
-    assert before == Token(acl.ANONYMOUS, (EVERYBODY.name,), "Anonymous Token")
+    before = rig.agent.tokens()[acl.ANONYMOUS_ACCESSOR]
+    assert before == Token(acl.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
     rig.agent.put_token(replace(before, policies=()))
     assert rig.resolver.consul_servers("consul") == ()
     rig.agent.put_token(before)
-    assert rig.agent.tokens()[acl.ANONYMOUS] == before
+    assert rig.agent.tokens()[acl.ANONYMOUS_ACCESSOR] == before
     assert len(rig.resolver.consul_servers("consul")) == 1
 
 
 def test_the_servers_first_token_is_the_one_that_consul_made(rig: Rig) -> None:
-    [first] = [each for each in rig.agent.tokens().values() if each.description in acl.MASTER]
-    assert first.policies == (acl.MANAGEMENT,)
+    [first] = [
+        each
+        for each in rig.agent.tokens().values()
+        if each.description in acl.MASTER_TOKEN_DESCRIPTIONS
+    ]
+    assert first.policies == (acl.MANAGEMENT_POLICY,)
 
 
 def test_a_worker_reads_what_is_for_workers_and_writes_what_is_its_own(
     rig: Rig, restricted: ConsulAgent
 ) -> None:
-    own, shared = KEYS.applied(OTHER), KEYS.for_workers
-    others = (KEYS.applied("worker4"), KEYS.applied(f"{OTHER}0"), KEYS.first_request(OTHER))
-    for key in (own, shared, *others, KEYS.state):
+    own, shared = KEYS.applied_secrets(OTHER), KEYS.worker_secrets
+    others = (
+        KEYS.applied_secrets("worker4"),
+        KEYS.applied_secrets(f"{OTHER}0"),
+        KEYS.first_token_request(OTHER),
+    )
+    for key in (own, shared, *others, KEYS.server_secrets):
         assert rig.agent.transact(Op("set", key, "old"))
     assert set(restricted.get(SPEC.key_prefix)) == {own, shared}, "the rest is not even listed"
     assert restricted.transact(Op("set", own, "new"), Op("check-index", shared, index=_index(rig)))
-    for key in (shared, *others, KEYS.state, "x"):
+    for key in (shared, *others, KEYS.server_secrets, "x"):
         assert denied(functools.partial(restricted.transact, Op("set", key, "new")))
     both = (Op("set", own, "half"), Op("set", shared, "half"))
     assert denied(lambda: restricted.transact(*both))
@@ -954,7 +972,7 @@ def test_a_worker_reads_what_is_for_workers_and_writes_what_is_its_own(
 
 
 def _index(rig: Rig) -> int:
-    return rig.agent.get(SPEC.key_prefix)[KEYS.for_workers].index
+    return rig.agent.get(SPEC.key_prefix)[KEYS.worker_secrets].index
 
 
 def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAgent) -> None:
@@ -979,8 +997,10 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     assert denied(restricted.tokens)
     assert denied(restricted.policies)
     assert denied(lambda: restricted.put_policy(EVERYBODY))
-    assert denied(lambda: restricted.put_token(Token(acl.ANONYMOUS, (acl.MANAGEMENT,))))
-    assert denied(lambda: restricted.delete_token(acl.ANONYMOUS))
+    assert denied(
+        lambda: restricted.put_token(Token(acl.ANONYMOUS_ACCESSOR, (acl.MANAGEMENT_POLICY,)))
+    )
+    assert denied(lambda: restricted.delete_token(acl.ANONYMOUS_ACCESSOR))
 
 
 def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
@@ -990,16 +1010,21 @@ def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
     rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "an engine's", secret))
     engine = rig.showing(secret)
     assert engine.transact(Op("set", "docker/swarm/nodes/10.10.0.21:2376", "x"))
-    assert denied(lambda: engine.transact(Op("set", membership.LEADER, "10.10.0.21:2376")))
+    assert denied(lambda: engine.transact(Op("set", membership.LEADER_KEY, "10.10.0.21:2376")))
 
 
 def test_a_new_worker_can_only_ask(rig: Rig) -> None:
     new = rig.showing(worker_secrets().enrolment)
     assert new.knows_token()
-    for key in (KEYS.state, KEYS.for_workers, KEYS.applied(OTHER), KEYS.next_request(OTHER)):
+    for key in (
+        KEYS.server_secrets,
+        KEYS.worker_secrets,
+        KEYS.applied_secrets(OTHER),
+        KEYS.next_token_request(OTHER),
+    ):
         assert rig.agent.transact(Op("set", key, "old"))
         assert denied(functools.partial(new.transact, Op("set", key, "new")))
-    assert new.transact(Op("set", KEYS.first_request("new"), "x"))
+    assert new.transact(Op("set", KEYS.first_token_request("new"), "x"))
     assert all(key.startswith(f"{SPEC.key_prefix}enrol/") for key in new.get(SPEC.key_prefix))
     assert denied(lambda: new.register(Service("nodeagent", 0, (), {}, ttl_s=90)))
     assert denied(lambda: new.create_session("new", 30))
@@ -1009,7 +1034,7 @@ def test_a_new_worker_can_only_ask(rig: Rig) -> None:
 
 
 def test_the_gossip_key_changes_in_three_steps(rig: Rig) -> None:
-    old, new = secrets.keys(server_secrets(), PKI).gossip[0], PKI.seed()
+    old, new = secrets.derive_keys(server_secrets(), PKI).gossip[0], PKI.seed()
     for _ in range(2):  # each may be repeated
         rig.agent.change_keyring("install", new)
     with pytest.raises(HostError, match="key"):
@@ -1039,12 +1064,12 @@ SERVER_NAME = f"server.{SPEC.datacenter}.{SPEC.domain}"
 
 def test_a_server_and_a_node_of_one_cluster_complete_a_tls_handshake(rig: Rig) -> None:
     for agent in (rig.agent, rig.other):
-        assert agent.greet(rig.address, SERVER_NAME) == ""
+        assert agent.probe_tls(rig.address, SERVER_NAME) == ""
 
 
 def test_where_nobody_is_there_is_nothing_to_complain_about(rig: Rig) -> None:
-    assert rig.agent.greet("127.0.0.99", SERVER_NAME) == ""
-    assert rig.agent.greet(rig.other_address, SERVER_NAME) == "", "a worker listens to nobody"
+    assert rig.agent.probe_tls("127.0.0.99", SERVER_NAME) == ""
+    assert rig.agent.probe_tls(rig.other_address, SERVER_NAME) == "", "a worker listens to nobody"
 
 
 def other_ca() -> tuple[str, str]:
@@ -1055,24 +1080,30 @@ def other_ca() -> tuple[str, str]:
 
 
 def test_a_server_of_another_ca_is_refused_here(rig: Rig) -> None:
-    said = rig.other_with({paths.CONSUL_AUTHORITIES: other_ca()[0]}).greet(rig.address, SERVER_NAME)
+    said = rig.other_with({paths.CONSUL_AUTHORITIES: other_ca()[0]}).probe_tls(
+        rig.address, SERVER_NAME
+    )
     assert said.startswith("its certificate is refused here: ")
 
 
 def test_a_server_of_another_name_is_refused_here(rig: Rig) -> None:
-    said = rig.other.greet(rig.address, "server.other.consul")
+    said = rig.other.probe_tls(rig.address, "server.other.consul")
     assert said.startswith("its certificate is refused here: ")
     assert "server.other.consul" in said
 
 
 def test_a_server_refuses_a_node_of_another_ca(rig: Rig) -> None:
     stranger = rig.other_with({paths.CONSUL_CERTIFICATE: other_ca()[1]})
-    assert stranger.greet(rig.address, SERVER_NAME).startswith("it refuses this node's certificate")
+    assert stranger.probe_tls(rig.address, SERVER_NAME).startswith(
+        "it refuses this node's certificate"
+    )
 
 
 def test_both_cas_are_accepted_while_one_reendpoints_the_other(rig: Rig) -> None:
     both = other_ca()[0] + server_secrets().authorities[0]
-    assert rig.other_with({paths.CONSUL_AUTHORITIES: both}).greet(rig.address, SERVER_NAME) == ""
+    assert (
+        rig.other_with({paths.CONSUL_AUTHORITIES: both}).probe_tls(rig.address, SERVER_NAME) == ""
+    )
 
 
 def test_a_reload_takes_keys_and_certificates(rig: Rig) -> None:
@@ -1083,13 +1114,13 @@ def test_a_reload_takes_keys_and_certificates(rig: Rig) -> None:
     issued = PKI.issue(seed, authority, names, 86400 * 3650, NOW).reveal()
     new = {paths.CONSUL_CERTIFICATE: issued, paths.CONSUL_AUTHORITIES: authority}
     old = rig.write(new)
-    assert rig.other.greet(rig.address, SERVER_NAME) == "", "not before the reload"
+    assert rig.other.probe_tls(rig.address, SERVER_NAME) == "", "not before the reload"
     rig.agent.reload()
-    said = rig.other.greet(rig.address, SERVER_NAME)
+    said = rig.other.probe_tls(rig.address, SERVER_NAME)
     rig.write(old)
     rig.agent.reload()
     assert said.startswith("its certificate is refused here: ")
-    assert rig.other.greet(rig.address, SERVER_NAME) == ""
+    assert rig.other.probe_tls(rig.address, SERVER_NAME) == ""
 
 
 def test_a_reload_takes_the_recovery_token_and_the_one_before_is_worth_nothing(rig: Rig) -> None:
@@ -1103,7 +1134,7 @@ def test_a_reload_takes_the_recovery_token_and_the_one_before_is_worth_nothing(r
     rig.write({paths.CONSUL_KEYS: json.dumps(keys)})
     assert rig.agent.self() is not None, "not before the reload"
     rig.agent.reload()
-    with pytest.raises(Denied):
+    with pytest.raises(AccessDenied):
         rig.agent.self()
     assert denied(rig.agent.reload)
     rig.write({paths.CONSUL_TOKENS: json.dumps(shown | {"recovery": new})})
@@ -1118,7 +1149,7 @@ def test_a_reload_of_files_that_are_wrong_is_an_error_and_changes_nothing(rig: R
     old = rig.write({paths.CONSUL_CERTIFICATE: "damaged"})
     with pytest.raises(HostError, match="reload"):
         rig.agent.reload()
-    assert rig.other.greet(rig.address, SERVER_NAME) == ""
+    assert rig.other.probe_tls(rig.address, SERVER_NAME) == ""
     rig.write(old)
     rig.agent.reload()
 
@@ -1175,14 +1206,14 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
         assert {peer.address for peer in after.peers} == set(names)
         # So a server of a release without a record of its own has it still.
         files = FakeFiles({paths.CONSUL_MEMBERS: snapshot.read_text("utf-8")})
-        named = voter_names.add_to(after, survivor.agent.members(), files)
+        named = voter_names.with_peer_names(after, survivor.agent.members(), files)
         assert {peer.address: peer.name for peer in named.peers} == names
 
 
 def test_a_server_takes_connections_and_others_do_not(rig: Rig) -> None:
-    assert rig.agent.is_open(rig.address)
-    assert not rig.agent.is_open(rig.other_address)
-    assert not rig.agent.is_open("127.0.0.9")
+    assert rig.agent.is_rpc_port_open(rig.address)
+    assert not rig.agent.is_rpc_port_open(rig.other_address)
+    assert not rig.agent.is_rpc_port_open("127.0.0.9")
 
 
 # -- failures
@@ -1211,7 +1242,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "policies": lambda a: a.policies(),
         "put_policy": lambda a: a.put_policy(EVERYBODY),
         "tokens": lambda a: a.tokens(),
-        "put_token": lambda a: a.put_token(Token(acl.ANONYMOUS, ())),
+        "put_token": lambda a: a.put_token(Token(acl.ANONYMOUS_ACCESSOR, ())),
         "delete_token": lambda a: a.delete_token("5f1b4c1e-0000-4000-8000-000000000000"),
         "change_keyring": lambda a: a.change_keyring("install", PKI.seed()),
     }
@@ -1433,7 +1464,7 @@ def test_what_concerns_other_nodes_does_not_wake_a_worker(
         assert rig.agent.transact(Op("set", key, str(next(numbers))))
         return watching.woken.wait(0.3)
 
-    own, others = KEYS.applied(OTHER), KEYS.applied("worker4")
+    own, others = KEYS.applied_secrets(OTHER), KEYS.applied_secrets("worker4")
     wait_until(lambda: woken_by(own), CONVERGE_S, "the watch to begin and wake")
     wait_until(lambda: quiet(watching.woken), 5, "the watch to be quiet again")
     assert not woken_by(others)
@@ -1511,7 +1542,7 @@ def mortal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
         life.enter_context(other.running(leader=False))
         again = other.running(leader=False)
         shown = node_token(OWN, other.name)
-        first.agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT,), "mortal", shown))
+        first.agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT_POLICY,), "mortal", shown))
 
         def refused() -> bool | Waiting:
             log = (other.directory / "log").read_text("utf-8")

@@ -15,9 +15,14 @@ from queue import Queue
 
 import pytest
 
-from nodeagent.machine.adapters.container_watcher import EngineFiles
+from nodeagent.machine.adapters.container_watcher import ContainerWatcher
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.published_containers import FILE, Published, RunningContainer, read
+from nodeagent.machine.published_containers import (
+    CONFIG_FILE,
+    PublishedPort,
+    RunningContainer,
+    parse_container,
+)
 
 #: An id that a process of ours has among its cgroups, as a container's has the container's.
 ID = Path("/proc/self/cgroup").read_text("ascii").splitlines()[0]
@@ -49,9 +54,9 @@ def file(name: str, **state: object) -> JsonObject:
 
 def write(directory: Path, content: JsonObject) -> None:
     directory.mkdir(parents=True, exist_ok=True)
-    temporary = directory / f".tmp-{FILE}"
+    temporary = directory / f".tmp-{CONFIG_FILE}"
     temporary.write_text(json.dumps(content))
-    temporary.rename(directory / FILE)
+    temporary.rename(directory / CONFIG_FILE)
 
 
 Next = Callable[[], list[str]]
@@ -68,7 +73,9 @@ def next_names(root: Path) -> Next:
     """The names of the containers, as they are reported next."""
     reported: Queue[tuple[RunningContainer, ...]] = Queue()
     threading.Thread(
-        target=EngineFiles(lambda: root).watch, args=(reported.put, threading.Event()), daemon=True
+        target=ContainerWatcher(lambda: root).watch,
+        args=(reported.put, threading.Event()),
+        daemon=True,
     ).start()
     return lambda: sorted(container.name for container in reported.get(timeout=WAIT_S))
 
@@ -105,7 +112,7 @@ def test_a_file_that_outlived_its_container_counts_for_nothing(root: Path) -> No
     write(root / "containers/c", {"no": "container"})
     write(root / "231072.231072/containers/d", file("d"))  # as with userns-remap
     reported: Queue[tuple[RunningContainer, ...]] = Queue()
-    watch = EngineFiles(lambda: root).watch
+    watch = ContainerWatcher(lambda: root).watch
     threading.Thread(target=watch, args=(reported.put, threading.Event()), daemon=True).start()
     assert [container.name for container in reported.get(timeout=WAIT_S)] == ["d"]
 
@@ -125,7 +132,7 @@ class Engine:
 def test_health_comes_from_the_engine(root: Path) -> None:
     engine = Engine()
     reported: Queue[tuple[RunningContainer, ...]] = Queue()
-    watch = EngineFiles(lambda: root, engine).watch
+    watch = ContainerWatcher(lambda: root, engine).watch
     threading.Thread(target=watch, args=(reported.put, threading.Event()), daemon=True).start()
     assert reported.get(timeout=WAIT_S) == ()
     write(root / "containers/a", file("a"))
@@ -144,13 +151,13 @@ def test_health_comes_from_the_engine(root: Path) -> None:
 
 
 def test_what_is_read_in_a_file() -> None:
-    container = read(json.dumps(file("web", Health={"Status": "healthy"})))
+    container = parse_container(json.dumps(file("web", Health={"Status": "healthy"})))
     assert container == RunningContainer(
         id=ID,
         name="web",
         image="nginx:1.27",
         pid=os.getpid(),
-        ports=(Published(80, "tcp", "", 8080),),
+        ports=(PublishedPort(80, "tcp", "", 8080),),
         variables=(("SERVICE_TAGS", "a=b"),),
         labels=(("SERVICE_NAME", "web"),),
         health="healthy",
@@ -161,27 +168,27 @@ def test_on_the_machines_own_network_a_port_is_the_machines() -> None:
     content = file("web")
     content["Config"]["ExposedPorts"] = {"80/tcp": {}, "53/udp": {}}
     content["NetworkSettings"] = {"Networks": {"host": {}}, "Ports": {}}
-    container = read(json.dumps(content))
+    container = parse_container(json.dumps(content))
     assert container is not None
-    assert container.ports == (Published(53, "udp", "", 53), Published(80, "tcp", "", 80))
+    assert container.ports == (PublishedPort(53, "udp", "", 53), PublishedPort(80, "tcp", "", 80))
 
 
 def test_ports_for_this_machine_alone_and_unpublished_ones_do_not_count() -> None:
     content = file("web")
     content["NetworkSettings"]["Ports"]["80/tcp"] = [{"HostIp": "127.0.0.1", "HostPort": "8080"}]
-    assert read(json.dumps(content)) is None
+    assert parse_container(json.dumps(content)) is None
 
 
 def test_a_task_ends_before_its_process_hears_of_it() -> None:
     """The Engine records a stop first. It does so for any signal, so this is only for tasks."""
     content = {**file("web.2.x4k1"), "HasBeenManuallyStopped": True}
-    assert read(json.dumps(content)) is not None
+    assert parse_container(json.dumps(content)) is not None
     content["Config"]["Labels"] = {
         "com.docker.swarm.task.id": "x4k1",
         "com.docker.swarm.task.name": "web.2.x4k1",
         "com.docker.swarm.service.name": "web",
     }
-    assert read(json.dumps(content)) is None
-    task = read(json.dumps({**content, "HasBeenManuallyStopped": False}))
+    assert parse_container(json.dumps(content)) is None
+    task = parse_container(json.dumps({**content, "HasBeenManuallyStopped": False}))
     assert task is not None
     assert (task.service, task.slot) == ("web", "2")

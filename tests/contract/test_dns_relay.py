@@ -18,7 +18,7 @@ import pytest
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dns_relay
-from nodeagent.machine.adapters.dns_relay import MAX_AT_ONCE, DnsRelay
+from nodeagent.machine.adapters.dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
 from tests.contract.clients import WAIT_S, addresses, bind_both, connect, creep
 
 HERE = "127.0.0.1"
@@ -94,7 +94,7 @@ def test_consuls_names_are_answered_and_no_others(
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     relay.listen(HERE, NETWORKS, "consul")
-    for _ in range(MAX_AT_ONCE + 1):
+    for _ in range(MAX_PARALLEL_QUERIES + 1):
         assert ask(port, by_tcp=by_tcp) == "10.10.0.21"
     assert ask(port, "example.com", by_tcp=by_tcp) == "REFUSED"
     assert ask(port, "notconsul", by_tcp=by_tcp) == "REFUSED"
@@ -164,7 +164,7 @@ def test_queries_that_never_end_keep_nobody_waiting(
 def test_a_question_has_to_end_in_time(
     consul: tuple[str, int], port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dns_relay, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(dns_relay, "QUERY_TIMEOUT_S", 0.5)
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     with connect(port, CLIENT, b"\1\0") as connection:  # so 256 bytes are to come
@@ -225,7 +225,7 @@ def test_what_is_no_question_is_neither_answered_nor_passed_on(
     ],
 )
 def test_a_client_is_one_machine(networks: list[str], address: str, *, is_client: bool) -> None:
-    assert dns_relay.is_in(networks, address) == is_client
+    assert dns_relay.is_host_in_networks(networks, address) == is_client
 
 
 @pytest.mark.parametrize("by_tcp", [False, True], ids=["udp", "tcp"])

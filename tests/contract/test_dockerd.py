@@ -16,7 +16,7 @@ import pytest
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.model import Word
+from nodeagent.machine.model import CommandWord
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS, flavour
@@ -97,8 +97,8 @@ def fake(_name: str, _directory: Path) -> Ask:
         refusals = []
         for text in texts:
             machine.files.write(path, text, 0o600)
-            command = tuple(Word(word, "unit") for word in (*UNIT, *flags))
-            refusals.append(machine.program.refusal(path, command))
+            command = tuple(CommandWord(word, "unit") for word in (*UNIT, *flags))
+            refusals.append(machine.program.validation_error(path, command))
             machine.files.remove(path)
         touched = [str(each) for each in machine.files.texts if each not in before]
         program = machine.program
@@ -181,11 +181,11 @@ def test_a_program_that_could_not_be_asked_has_refused_nothing(tmp_path: Path) -
     assert program.version() == "26.1.5"
     path.chmod(0o600)
     with pytest.raises(HostError, match="Permission denied"):
-        program.refusal(tmp_path / "daemon.json", ())
+        program.validation_error(tmp_path / "daemon.json", ())
 
 
 def test_without_a_program() -> None:
     program = Dockerd((Path("/none/dockerd"),))
     assert (program.version(), program.has_consul()) == ("", False)
-    assert program.refusal(Path("/none/file"), ()) == "there is no dockerd"
+    assert program.validation_error(Path("/none/file"), ()) == "there is no dockerd"
     assert program.networks("/none") == ()

@@ -29,8 +29,8 @@ from nodeagent.machine.model import (
     SwarmNode,
     Unit,
 )
-from nodeagent.machine.published_containers import Published, RunningContainer
-from nodeagent.machine.swarm_services import force_update, with_force_update
+from nodeagent.machine.published_containers import PublishedPort, RunningContainer
+from nodeagent.machine.swarm_services import force_update_counter, with_force_update
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
@@ -52,11 +52,11 @@ PUBLISHED = RunningContainer(
     name="shop_web",
     image="empty:1",
     pid=0,
-    ports=(Published(80, "tcp", "", 8080),),
+    ports=(PublishedPort(80, "tcp", "", 8080),),
     variables=(("SERVICE_TAGS", "blue"),),
     labels=(("SERVICE_TEAM", "shop"),),
     service="shop_web",
-    is_everywhere=True,
+    is_ingress=True,
 )
 
 
@@ -165,9 +165,9 @@ def test_a_new_swarm_is_ours_and_bare(rig: Rig) -> None:
     assert found.labels == LABELS
     assert found.cluster_id
     assert found.node_id
-    assert rig.one.swarm_is_bare()
+    assert rig.one.swarm_is_empty()
     rig.use_swarm()
-    assert not rig.one.swarm_is_bare()
+    assert not rig.one.swarm_is_empty()
 
 
 def test_managers_and_whether_they_are_reachable(rig: Rig) -> None:
@@ -179,12 +179,12 @@ def test_managers_and_whether_they_are_reachable(rig: Rig) -> None:
 
 def test_what_the_swarm_publishes_on_every_node(rig: Rig) -> None:
     rig.one.swarm_init(rig.address, LABELS)
-    assert rig.one.swarm_published() == ()
+    assert rig.one.swarm_ingress_services() == ()
     rig.publish()
-    [service] = rig.one.swarm_published()
+    [service] = rig.one.swarm_ingress_services()
     assert replace(service, id="") == PUBLISHED
     with pytest.raises(HostError):
-        rig.two.swarm_published()
+        rig.two.swarm_ingress_services()
 
 
 @pytest.mark.parametrize("rig", [REAL], indirect=True)
@@ -201,7 +201,7 @@ def test_how_containers_logs_are_kept(rig: Rig, request: pytest.FixtureRequest) 
         assert (found["plain"].driver, found["plain"].opts) == ("json-file", {})
         assert (found["sized"].driver, found["sized"].opts) == ("local", {"max-size": "3m"})
         now = float(machine.sh("date +%s"))
-        assert all(now - 60 < each.made <= now + 1 for each in found.values())
+        assert all(now - 60 < each.created_at <= now + 1 for each in found.values())
         machine.sh("docker rm plain")
         assert set(rig.one.log_settings()) == {"sized"}
     finally:
@@ -221,7 +221,7 @@ def test_containers_that_could_not_start(rig: Rig, request: pytest.FixtureReques
         timeout_s=60,
     )
     try:
-        [(name, why)] = rig.one.stranded().items()
+        [(name, why)] = rig.one.container_start_errors().items()
         assert name == "of-always"
         assert "network" in why
     finally:
@@ -251,7 +251,7 @@ def test_outside_a_swarm_there_is_nothing_to_manage(rig: Rig) -> None:
     with pytest.raises(HostError):
         rig.one.swarm_tokens()
     with pytest.raises(HostError):
-        rig.one.swarm_is_bare()
+        rig.one.swarm_is_empty()
 
 
 OTHERS = [pytest.param(name, marks=pytest.mark.full) for name in FLAVOURS if name != "trixie"]
@@ -288,11 +288,11 @@ def test_a_job_that_has_ended_lacks_no_task(machine: Machine) -> None:
             return said.count("1/1 completed") == 2 or Waiting(said)
 
         wait_until(has_ended, 60, "the job to end")
-        assert engine.swarm_lacking() == 0
+        assert engine.swarm_missing_task_count() == 0
         machine.sh(f"{create} --detach --name web --replicas 2 {images.BOX_IMAGE} false")
-        assert engine.swarm_lacking() > 0
-        wait_until(lambda: engine.swarm_tasks_of_lacking().get("web"), 30, "its tasks")
-        assert set(engine.swarm_tasks_of_lacking()) <= {"web"}
+        assert engine.swarm_missing_task_count() > 0
+        wait_until(lambda: engine.swarm_degraded_service_tasks().get("web"), 30, "its tasks")
+        assert set(engine.swarm_degraded_service_tasks()) <= {"web"}
     finally:
         engine.swarm_leave()
 
@@ -333,7 +333,7 @@ def test_updates_through_the_sdk_lose_no_field(machine: Machine, tmp_path: Path)
         machine.sh("docker swarm update --autolock=false")
 
         [manager] = engine.swarm_nodes()
-        engine.swarm_set(manager, "pause", {"disk": "ssd"})
+        engine.swarm_set_node(manager, "pause", {"disk": "ssd"})
         [manager] = engine.swarm_nodes()
         assert (manager.role, manager.availability) == ("manager", "pause")
         assert manager.labels == {"disk": "ssd"}
@@ -347,9 +347,9 @@ def test_updates_through_the_sdk_lose_no_field(machine: Machine, tmp_path: Path)
         def has_force_update(value: int, spec: JsonObject | None) -> bool:
             """An update is ignored if the Swarm has changed the service in the meantime."""
             [service] = engine.swarm_services()
-            if force_update(service.spec) == value:
+            if force_update_counter(service.spec) == value:
                 return True
-            assert engine.swarm_update(service, spec) == ""
+            assert engine.swarm_update_service(service, spec) == ""
             return False
 
         [created] = engine.swarm_services()
@@ -371,7 +371,9 @@ def test_updates_through_the_sdk_lose_no_field(machine: Machine, tmp_path: Path)
             return True
 
         wait_until(has_new_ingress, CONVERGE_S, "a new ingress network")
-        wait_until(lambda: mtu.items() <= engine.swarm_ingress().items(), CONVERGE_S, "its MTU")
+        wait_until(
+            lambda: mtu.items() <= engine.swarm_ingress_options().items(), CONVERGE_S, "its MTU"
+        )
 
         engine.save_image(images.BOX_IMAGE, tmp_path / "box.tar")
         assert len(engine.load_image(tmp_path / "box.tar", ignore)) == 1
@@ -395,8 +397,8 @@ def test_a_worker_knows_its_swarm_and_manages_nothing(rig: Rig) -> None:
     with pytest.raises(HostError):
         rig.two.swarm_tokens()
     with pytest.raises(HostError):
-        rig.two.swarm_is_bare()
-    assert not rig.one.swarm_is_bare()
+        rig.two.swarm_is_empty()
+    assert not rig.one.swarm_is_empty()
 
 
 def test_a_second_manager_sees_what_the_first_sees(rig: Rig) -> None:
@@ -426,7 +428,7 @@ def test_a_manager_goes_on_alone_with_the_swarm_as_it_was(rig: Rig) -> None:
     wait_until(lambda: swarm(rig.one).error, 60, "the leader to be missed")
     with pytest.raises(HostError):
         rig.one.swarm_nodes()
-    rig.one.swarm_force_new(rig.address)
+    rig.one.swarm_force_new_cluster(rig.address)
 
     def alone() -> bool | Waiting:
         found = swarm(rig.one)
@@ -437,20 +439,20 @@ def test_a_manager_goes_on_alone_with_the_swarm_as_it_was(rig: Rig) -> None:
     assert (after.cluster_id, after.labels) == (before.cluster_id, before.labels)
     assert (after.node_id, after.is_manager) == (before.node_id, True)
     assert rig.one.swarm_tokens() == tokens
-    assert not rig.one.swarm_is_bare()
+    assert not rig.one.swarm_is_empty()
     [other] = [each for each in rig.one.swarm_nodes() if each.id != before.node_id]
     assert (other.role, other.is_reachable) == ("manager", False), "by name alone"
-    rig.one.swarm_change(other.id, role="worker")
-    rig.one.swarm_remove(other.id)
+    rig.one.swarm_update_node(other.id, role="worker")
+    rig.one.swarm_remove_node(other.id)
     assert [each.id for each in rig.one.swarm_nodes()] == [before.node_id]
 
 
 def test_who_manages_nothing_cannot_go_on_alone(rig: Rig) -> None:
     with pytest.raises(HostError):
-        rig.one.swarm_force_new(rig.address)
+        rig.one.swarm_force_new_cluster(rig.address)
     joined(rig, 0)
     with pytest.raises(HostError):
-        rig.two.swarm_force_new(rig.other_address)
+        rig.two.swarm_force_new_cluster(rig.other_address)
     assert swarm(rig.two).cluster_id == swarm(rig.one).cluster_id
 
 
@@ -460,7 +462,7 @@ def test_who_left_is_still_listed_and_comes_back_as_another(rig: Rig) -> None:
     rig.two.swarm_leave()
     assert swarm(rig.two) == SwarmInfo()
     assert swarm(rig.one).nodes == 2
-    assert not rig.one.swarm_is_bare(), "somebody has been here"
+    assert not rig.one.swarm_is_empty(), "somebody has been here"
     rig.two.swarm_join(rig.other_address, rig.manager, rig.one.swarm_tokens()[0])
     after = swarm(rig.two)
     assert after.cluster_id == before.cluster_id
@@ -492,12 +494,12 @@ def test_a_manager_lists_every_node_and_a_worker_none(rig: Rig) -> None:
     )
     assert (other.is_reachable, other.is_leader) == (False, False)
     assert own.name != other.name
-    assert rig.one.swarm_tasks(other.id) == 0
+    assert rig.one.swarm_active_task_count(other.id) == 0
     assert rig.one.swarm_attached_nodes() == frozenset()
     with pytest.raises(HostError):
         rig.two.swarm_nodes()
     with pytest.raises(HostError):
-        rig.two.swarm_change(own.id, role="worker")
+        rig.two.swarm_update_node(own.id, role="worker")
 
 
 def test_a_node_is_promoted_drained_and_demoted(rig: Rig) -> None:
@@ -507,15 +509,15 @@ def test_a_node_is_promoted_drained_and_demoted(rig: Rig) -> None:
     def is_manager(wanted: bool) -> Callable[[], bool | Waiting]:
         return lambda: swarm(rig.two).is_manager == wanted or Waiting(swarm(rig.two))
 
-    rig.one.swarm_change(id_, role="manager")
+    rig.one.swarm_update_node(id_, role="manager")
     wait_until(is_manager(True), CONVERGE_S, "it to be a manager")
-    rig.one.swarm_change(id_, availability="drain")
+    rig.one.swarm_update_node(id_, availability="drain")
     found = node(rig, id_)
     assert found is not None
     assert (found.role, found.availability) == ("manager", "drain")
     with pytest.raises(HostError):
-        rig.one.swarm_remove(id_)
-    rig.one.swarm_change(id_, role="worker")
+        rig.one.swarm_remove_node(id_)
+    rig.one.swarm_update_node(id_, role="worker")
     wait_until(is_manager(False), CONVERGE_S, "it to be a worker")
     found = node(rig, id_)
     assert found is not None
@@ -525,8 +527,8 @@ def test_a_node_is_promoted_drained_and_demoted(rig: Rig) -> None:
 def test_labels_are_added_and_none_is_changed(rig: Rig) -> None:
     joined(rig, 0)
     id_ = swarm(rig.two).node_id
-    rig.one.swarm_change(id_, labels={"tier": "db"})
-    rig.one.swarm_change(id_, labels={"tier": "web", "zone": "a"})
+    rig.one.swarm_update_node(id_, labels={"tier": "db"})
+    rig.one.swarm_update_node(id_, labels={"tier": "web", "zone": "a"})
     found = node(rig, id_)
     assert found is not None
     assert (found.labels, found.role) == ({"tier": "db", "zone": "a"}, "worker")
@@ -535,7 +537,7 @@ def test_labels_are_added_and_none_is_changed(rig: Rig) -> None:
 def test_who_was_removed_while_it_ran_is_not_notified(rig: Rig) -> None:
     joined(rig, 0)
     before = swarm(rig.two)
-    rig.one.swarm_remove(before.node_id)
+    rig.one.swarm_remove_node(before.node_id)
     assert node(rig, before.node_id) is None
     after = swarm(rig.two)
     assert (after.node_id, after.cluster_id) == (before.node_id, before.cluster_id)
@@ -553,10 +555,10 @@ def test_who_left_is_removed_from_the_list(rig: Rig) -> None:
 
     wait_until(down, CONVERGE_S, "it to be known as down")
     for _ in range(2):  # a second time is harmless
-        rig.one.swarm_remove(id_)
+        rig.one.swarm_remove_node(id_)
         assert node(rig, id_) is None
     with pytest.raises(HostError):
-        rig.one.swarm_change(id_, role="worker")
+        rig.one.swarm_update_node(id_, role="worker")
 
 
 def test_the_last_manager_can_leave_and_make_another_swarm(rig: Rig) -> None:
@@ -812,7 +814,7 @@ def test_a_container_that_ends_is_started_again_unless_it_may_end(containers: Co
     containers.end("probe")
     wait_until(lambda: containers.lives() == 2, CONVERGE_S, "its second life")
     for _ in range(2):  # a second time is harmless
-        engine.let_end("probe")
+        engine.disable_restart_policy("probe")
     containers.end("probe")
 
     def status() -> bool | Waiting:
@@ -824,7 +826,7 @@ def test_a_container_that_ends_is_started_again_unless_it_may_end(containers: Co
     engine.start_container("probe")
     wait_until(lambda: containers.lives() == 3, CONVERGE_S, "its third life")
     with pytest.raises(HostError):
-        engine.let_end("none-such")
+        engine.disable_restart_policy("none-such")
 
 
 def test_a_container_differs_from_one_with_other_dns_but_not_by_its_token(

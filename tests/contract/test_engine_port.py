@@ -40,7 +40,7 @@ def workers(kept: ServerSecrets = CLUSTER, address: str = ADDRESS) -> str:
     """What a worker has had signed for its Engine's port."""
     made = PKI.request("worker21").reveal()
     [key], [request] = (
-        secrets.parts(made, kind) for kind in ("PRIVATE KEY", "CERTIFICATE REQUEST")
+        secrets.pem_blocks(made, kind) for kind in ("PRIVATE KEY", "CERTIFICATE REQUEST")
     )
     authority = engine_authorities(kept, PKI)[0]
     return PKI.sign(*authority, request, ("worker21",), (address,), LIFETIME_S, NOW) + key

@@ -88,7 +88,7 @@ def test_a_root_is_all_there_is_and_nothing_of_it_is_run(tmp_path: Path) -> None
     found = run(sys.executable, "-c", script, tmp_path).stdout
     assert found == "('bin', 'etc') inside [] None\n"
     fake = FakeFiles({Path("/mnt/etc/there"): "inside", Path("/etc/outside"): ""})
-    fake.enter(Path("/mnt"))
+    fake.chroot(Path("/mnt"))
     assert fake.texts == {Path("/etc/there"): "inside"}
 
 
@@ -268,14 +268,14 @@ def test_a_program_is_put_in_place(rig: Rig) -> None:
 
 def test_a_lock_has_one_holder(rig: Rig) -> None:
     path = rig.top / "lock"
-    assert not rig.files.is_held(path)
+    assert not rig.files.is_locked(path)
     with rig.files.try_lock(path) as first:
         assert first
-        assert rig.files.is_held(path)
+        assert rig.files.is_locked(path)
         with rig.files.try_lock(path) as second:
             assert not second
-        assert rig.files.is_held(path), "the loser's end is not the holder's"
-    assert not rig.files.is_held(path)
+        assert rig.files.is_locked(path), "the loser's end is not the holder's"
+    assert not rig.files.is_locked(path)
     with rig.files.try_lock(path) as again:
         assert again
 
@@ -542,7 +542,7 @@ def test_a_lock_of_another_process_ends_with_it(tmp_path: Path) -> None:
     ) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "True\n"
-        assert LOCAL.is_held(path)
+        assert LOCAL.is_locked(path)
         with LOCAL.try_lock(path) as is_ours:
             assert not is_ours
         is_free = threading.Event()
@@ -555,7 +555,7 @@ def test_a_lock_of_another_process_ends_with_it(tmp_path: Path) -> None:
         holder.wait()
     watcher.join(30)
     assert is_free.is_set()
-    assert not LOCAL.is_held(path)
+    assert not LOCAL.is_locked(path)
     with LOCAL.try_lock(path) as is_ours:
         assert is_ours
 

@@ -22,7 +22,7 @@ import requests
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import image_registry
-from nodeagent.machine.adapters.image_archives import Images
+from nodeagent.machine.adapters.image_archives import ImageArchives
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.protocols import Images as Protocol
 from tests.contract.surroundings import Process, needs_root, own_network
@@ -81,10 +81,10 @@ def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def real(tmp_path: Path, account: None) -> Iterator[Images]:
+def real(tmp_path: Path, account: None) -> Iterator[ImageArchives]:
     """The adapter, in a network with nothing but a registry."""
     with served(tmp_path, LOCAL_REGISTRY):
-        yield Images()
+        yield ImageArchives()
 
 
 @pytest.fixture(params=["fake", REAL])
@@ -101,7 +101,7 @@ def test_an_image_is_pulled_and_its_program_taken_out(adapter: Protocol, tmp_pat
     archive, program = tmp_path / "consul.tar", tmp_path / "bin/consul"
     adapter.pull(IMAGE, archive, ignore)
     assert adapter.unpack_program(archive, IMAGE, program) == adapter.id(IMAGE)
-    if isinstance(adapter, Images):
+    if isinstance(adapter, ImageArchives):
         assert program.read_bytes() == images.consul_binary().read_bytes()
         assert program.stat().st_mode & 0o777 == 0o755
     with pytest.raises(HostError, match="not hashicorp/consul:2"):
@@ -121,7 +121,7 @@ def test_what_is_not_there_is_an_error(adapter: Protocol, tmp_path: Path) -> Non
 
 @pytest.mark.lab
 @needs_root
-def test_one_name_can_stand_for_several_kinds_of_machines(real: Images) -> None:
+def test_one_name_can_stand_for_several_kinds_of_machines(real: ImageArchives) -> None:
     def ask(method: str, path: str, kind: str, body: bytes | None = None) -> bytes:
         request = urllib.request.Request(
             f"http://{LOCAL_REGISTRY}/v2/hashicorp/consul/{path}", body
@@ -155,7 +155,7 @@ def test_one_name_can_stand_for_several_kinds_of_machines(real: Images) -> None:
 @pytest.mark.lab
 @needs_root
 def test_an_engine_takes_the_file(
-    machines: tuple[Machine, Machine], real: Images, tmp_path: Path
+    machines: tuple[Machine, Machine], real: ImageArchives, tmp_path: Path
 ) -> None:
     """So that a node can go back to a release that runs Consul in one."""
     machine, _ = machines
@@ -166,7 +166,7 @@ def test_an_engine_takes_the_file(
     assert f"Loaded image: {IMAGE}" in loaded.stdout
 
 
-def pulls(real: Images, image: str, tmp_path: Path) -> bool:
+def pulls(real: ImageArchives, image: str, tmp_path: Path) -> bool:
     archive, program = tmp_path / "consul.tar", tmp_path / "consul"
     real.pull(image, archive, ignore)
     real.unpack_program(archive, image, program)
@@ -176,7 +176,7 @@ def pulls(real: Images, image: str, tmp_path: Path) -> bool:
 @pytest.mark.lab
 @needs_root
 def test_an_account_that_a_credential_helper_keeps(
-    real: Images, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    real: ImageArchives, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, _, password = ACCOUNT.partition(":")
     said = json.dumps({"ServerURL": LOCAL_REGISTRY, "Username": name, "Secret": password})
@@ -190,7 +190,7 @@ def test_an_account_that_a_credential_helper_keeps(
 
 @pytest.mark.lab
 @needs_root
-def test_an_image_named_by_its_digest(real: Images, tmp_path: Path) -> None:
+def test_an_image_named_by_its_digest(real: ImageArchives, tmp_path: Path) -> None:
     inspect = ("skopeo", "inspect", "--tls-verify=false", f"--creds={ACCOUNT}", f"docker://{IMAGE}")
     digest = json.loads(run(*inspect).stdout)["Digest"]
     assert pulls(real, f"{LOCAL_REGISTRY}/hashicorp/consul@{digest}", tmp_path)
@@ -219,7 +219,7 @@ def test_a_registry_with_tls(
     monkeypatch.setattr(image_registry, "CA_FILE", tmp_path / "trusted.pem")
     tls = {"certificate": str(tmp_path / "keys.pem"), "key": str(tmp_path / "keys.pem")}
     with served(tmp_path, endpoint, tls=tls):
-        assert pulls(Images(), f"{endpoint}/hashicorp/consul:1", tmp_path)
+        assert pulls(ImageArchives(), f"{endpoint}/hashicorp/consul:1", tmp_path)
 
 
 @pytest.mark.parametrize("packer", ["cat", "gzip", "zstd"])
@@ -243,5 +243,5 @@ def test_a_program_where_the_images_path_says(tmp_path: Path, packer: str) -> No
     parts = {name: config, "manifest.json": json.dumps(manifest).encode(), "layer.tar": layer}
     (tmp_path / "image.tar").write_bytes(tree(parts))
     program = tmp_path / "consul"
-    Images().unpack_program(tmp_path / "image.tar", "bitnami/consul:1", program)
+    ImageArchives().unpack_program(tmp_path / "image.tar", "bitnami/consul:1", program)
     assert program.read_bytes() == b"program"

@@ -62,8 +62,8 @@ def test_who_only_asks_from_a_port_is_no_listener(port: int) -> None:
 def test_an_endpoint_is_reachable_as_long_as_somebody_listens_there() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
-        assert LocalNetwork().reaches(endpoint)
-    assert not LocalNetwork().reaches(endpoint)
+        assert LocalNetwork().can_connect(endpoint)
+    assert not LocalNetwork().can_connect(endpoint)
 
 
 @pytest.mark.lab

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.features.backups.contents import Backup, Manifest
-from nodeagent.features.backups.restore_object import bring_back
+from nodeagent.features.backups.contents import Backup, BackupManifest
+from nodeagent.features.backups.restore_object import create_from_backup
 from nodeagent.machine import protobuf
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools
 from nodeagent.machine.model import JsonObject
@@ -58,10 +58,10 @@ class Manager:
         return self.machine.volumes / "var/lib/docker/swarm"
 
     def store(self) -> SwarmStore:
-        return self.tools.read_swarm(self.directory)
+        return self.tools.read_swarm_store(self.directory)
 
     def backup(self) -> Backup:
-        manifest = Manifest("id", "demo", 0.0, self.machine.name, "", "", "", nodes=())
+        manifest = BackupManifest("id", "demo", 0.0, self.machine.name, "", "", "", nodes=())
         return Backup(manifest, "", "", b"", self.store(), self.tools.swarm_contents())
 
     def replace_machine(self) -> Machine:
@@ -74,7 +74,7 @@ class Manager:
     def restore(self, backup: Backup) -> None:
         assert backup.store is not None
         swarm_spec = backup.listed["swarm"]["Spec"]
-        self.tools.begin_swarm(self.directory, backup.store, swarm_spec, self.machine.address)
+        self.tools.restore_swarm(self.directory, backup.store, swarm_spec, self.machine.address)
 
     def networks(self) -> dict[str, str]:
         """The subnets of the Swarm's networks, by their names."""
@@ -131,7 +131,7 @@ def test_a_service_is_brought_back_with_what_only_a_newer_api_has(lab: Lab) -> N
     machine.sh(f"docker service create --name web {options} {SLEEPER}")
     backup = manager.backup()
     machine.sh("docker service rm web; docker secret rm word; docker network rm inner")
-    bring_back("service", "web", backup, manager.tools, print)
+    create_from_backup("service", "web", backup, manager.tools, print)
     [service] = json.loads(machine.sh("docker service inspect web"))
     assert service["Spec"]["TaskTemplate"]["ContainerSpec"]["OomScoreAdj"] == 500
 
@@ -151,7 +151,7 @@ def rotate_keys_sooner(machine: Machine) -> None:
 def wait_for_rotation(manager: Manager) -> None:
     def lamport_clock() -> int:
         store = manager.store()
-        return protobuf.number(store.objects[5, store.swarm_id.encode()], 6)
+        return protobuf.int_field(store.objects[5, store.swarm_id.encode()], 6)
 
     before = lamport_clock()
     wait_until(lambda: lamport_clock() != before, 2 * ROTATION_S, "the Swarm to rotate its keys")

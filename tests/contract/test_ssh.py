@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import AnotherKey, HostError, NotReached
+from nodeagent.errors import HostError, HostKeyMismatch, LoginError
 from nodeagent.machine.adapters import ssh
 from nodeagent.machine.adapters.ssh import SshClient
 from tests import programs
@@ -129,9 +129,9 @@ def test_a_machine_by_a_name_of_the_owners(owner: Owner, client: SshClient) -> N
     with owner.machine(new_key(owner.home, "host")):
         owner.configure(f"Host web\nHostName {HERE}")
         assert client.run("web", "echo in", timeout_s=30) == "in\n"
-        assert client.known_key("web")
-        assert client.is_open("root@web", owner.port)
-    assert client.is_open("web", owner.port), "its refusal proves it, too"
+        assert client.known_host_key("web")
+        assert client.is_port_reachable("root@web", owner.port)
+    assert client.is_port_reachable("web", owner.port), "its refusal proves it, too"
 
 
 def test_a_reset_is_an_answer(client: SshClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +139,7 @@ def test_a_reset_is_an_answer(client: SshClient, monkeypatch: pytest.MonkeyPatch
         raise ConnectionResetError
 
     monkeypatch.setattr(socket, "create_connection", reset)
-    assert client.is_open(HERE, 9)
+    assert client.is_port_reachable(HERE, 9)
 
 
 def connect_anew(owner: Owner, times: int) -> None:
@@ -161,7 +161,7 @@ def test_all_commands_take_one_connection(owner: Owner, client: SshClient) -> No
             run("iptables", "-A", *limit.split(), *action.split())
         for number in range(8):
             assert client.run(HERE, f"echo {number}", timeout_s=30) == f"{number}\n"
-        with pytest.raises(NotReached):
+        with pytest.raises(LoginError):
             connect_anew(owner, 5)
 
 
@@ -182,10 +182,10 @@ def test_a_key_that_is_met_first_is_kept_for_the_cluster(owner: Owner, client: S
         f"@cert-authority * {' '.join(owner.name_of(new_key(owner.home, 'ca')).split()[1:])}\n"
     )
     owner.own_hosts.write_text(authority)
-    assert client.known_key(HERE) == ""
+    assert client.known_host_key(HERE) == ""
     with owner.machine(key):
         assert client.run(HERE, "id -u", timeout_s=30) == "0\n"
-    assert client.known_key(HERE) == f"ED25519 {fingerprint(key)}"
+    assert client.known_host_key(HERE) == f"ED25519 {fingerprint(key)}"
     assert owner.cluster_hosts.read_text() == owner.name_of(key)
     assert owner.own_hosts.read_text() == authority
 
@@ -197,7 +197,7 @@ def test_hashed_names_are_read(owner: Owner, client: SshClient) -> None:
     with owner.machine(key):
         client.run(HERE, "id", timeout_s=30)
     assert HERE not in owner.cluster_hosts.read_text()
-    assert client.known_key(HERE) == f"ED25519 {fingerprint(key)}"
+    assert client.known_host_key(HERE) == f"ED25519 {fingerprint(key)}"
 
 
 @pytest.mark.parametrize("kind", ["ed25519", "ecdsa"])
@@ -218,7 +218,7 @@ def test_who_has_another_key_than_the_known_one_gets_no_word(
         if is_there:
             file.write_text(owner.name_of(known))
     with owner.machine(present):
-        with pytest.raises(AnotherKey) as caught:
+        with pytest.raises(HostKeyMismatch) as caught:
             client.run(HERE, f"touch {owner.home}/was-here", timeout_s=30)
         assert not (owner.home / "was-here").exists()
         assert f"known_hosts has other keys than {fingerprint(present)} (if" in str(caught.value)
@@ -254,7 +254,7 @@ def test_a_key_under_an_alias_of_the_users(owner: Owner, client: SshClient) -> N
     key = new_key(owner.home, "host")
     kind, text, *_ = key.with_suffix(".pub").read_text().split()
     owner.own_hosts.write_text(f"the-web {kind} {text}\n")
-    assert client.known_key("web") == f"ED25519 {fingerprint(key)}"
+    assert client.known_host_key("web") == f"ED25519 {fingerprint(key)}"
     with owner.machine(key):
         assert client.run("web", "echo in", timeout_s=30) == "in\n"
     assert not owner.cluster_hosts.exists()
@@ -324,7 +324,7 @@ def test_what_fails_there_is_told_in_one_line(owner: Owner, client: SshClient) -
             client.run(HERE, "echo no; printf 'x\\n%05000d' | tr 0 E >&2; exit 3", timeout_s=30)
         assert len(str(caught.value)) < 400
         (owner.home / "key.pub").write_text("")
-        with pytest.raises(NotReached, match=f"Permission denied.*try: ssh root@{HERE}"):
+        with pytest.raises(LoginError, match=f"Permission denied.*try: ssh root@{HERE}"):
             SshClient(owner.cluster_hosts).run(HERE, "id", timeout_s=30)
 
 
@@ -341,7 +341,7 @@ def test_nobody_talks_the_program_into_an_error_of_its_own(owner: Owner, client:
 def test_a_configuration_that_ssh_cannot_read(owner: Owner, client: SshClient) -> None:
     owner.configure("Colour blue")
     with pytest.raises(HostError, match=r"could not run ssh: .*config: line 4: Bad"):
-        client.known_key(HERE)
+        client.known_host_key(HERE)
 
 
 def test_without_ssh_its_package_is_named(
@@ -349,7 +349,7 @@ def test_without_ssh_its_package_is_named(
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(HostError, match="install openssh-client"):
-        client.known_key(HERE)
+        client.known_host_key(HERE)
 
 
 # -- the verb

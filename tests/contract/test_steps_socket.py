@@ -11,13 +11,13 @@ import pytest
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import steps_socket
-from nodeagent.machine.adapters.steps_socket import Tell
+from nodeagent.machine.adapters.steps_socket import StepCallback
 from nodeagent.machine.model import JsonObject
 
 STEP_STATES = [{"name": "kernel", "sentence": "größer"}, {"name": "dns", "sentence": "two\nlines"}]
 
 
-def look(tell: Tell) -> None:
+def look(tell: StepCallback) -> None:
     for state in STEP_STATES:
         tell(state)
 
@@ -29,14 +29,14 @@ def test_all_steps_are_told_to_each_who_asks_and_to_root_alone(tmp_path: Path) -
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     for _ in range(3):
         told: list[JsonObject] = []
-        assert steps_socket.ask(path, told.append)
+        assert steps_socket.query(path, told.append)
         assert told == STEP_STATES
 
 
 def test_whoever_meets_an_error_looks_for_himself(tmp_path: Path) -> None:
     errors = [HostError("ask", "Consul", "timeout")]
 
-    def fail_once(tell: Tell) -> None:
+    def fail_once(tell: StepCallback) -> None:
         tell(STEP_STATES[0])
         if errors:
             raise errors.pop()
@@ -45,34 +45,34 @@ def test_whoever_meets_an_error_looks_for_himself(tmp_path: Path) -> None:
     path = tmp_path / "steps.sock"
     steps_socket.serve(path, fail_once)
     told: list[JsonObject] = []
-    assert not steps_socket.ask(path, told.append)
+    assert not steps_socket.query(path, told.append)
     assert told == STEP_STATES[:1]
-    assert steps_socket.ask(path, told.append), "the next one is answered"
+    assert steps_socket.query(path, told.append), "the next one is answered"
 
 
 def test_an_agent_that_is_gone_stopped_or_busy_is_not_waited_for(tmp_path: Path) -> None:
     path = tmp_path / "steps.sock"
     told: list[JsonObject] = []
-    assert not steps_socket.ask(path, told.append)
+    assert not steps_socket.query(path, told.append)
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(path))
         silent.listen()
-        assert not steps_socket.ask(path, told.append)
-    assert not steps_socket.ask(path, told.append), "nobody listens there any more"
+        assert not steps_socket.query(path, told.append)
+    assert not steps_socket.query(path, told.append), "nobody listens there any more"
 
     end = threading.Event()
     begun = threading.Event()
 
-    def hang(_tell: Tell) -> None:
+    def hang(_tell: StepCallback) -> None:
         begun.set()
         end.wait(30)
 
     steps_socket.serve(path, hang)
-    first = threading.Thread(target=steps_socket.ask, args=(path, told.append))
+    first = threading.Thread(target=steps_socket.query, args=(path, told.append))
     first.start()
     begun.wait(30)
     try:
-        assert not steps_socket.ask(path, told.append)
+        assert not steps_socket.query(path, told.append)
     finally:
         end.set()
         first.join()

@@ -77,9 +77,11 @@ def rig(
     for name in FAILING:
         machine.write(f"{units}/{name}", FAILS)
     machine.sh(f"ln -sf /dev/null {units}/masked.service")
-    traces = [Path(f"/proc/{machine.leader}/root{path}") for path in mtime_cache.UNITS]
+    traces = [
+        Path(f"/proc/{machine.leader}/root{path}") for path in mtime_cache.SYSTEMD_DIRECTORIES
+    ]
     systemd = SystemdManager(traces, Path(f"/proc/{machine.leader}/root{paths.UNITS}"))
-    systemd.reload()
+    systemd.daemon_reload()
     yield Rig(systemd)
     machine.sh(
         f"systemctl disable --now --quiet runs {' '.join(FAILING)}; systemctl reset-failed;"
@@ -108,7 +110,7 @@ def test_a_masked_unit(rig: Rig) -> None:
 
 def test_several_units_are_as_each_by_itself(rig: Rig) -> None:
     names = ("masked.service", "none.service", "runs.service", "docker.service")
-    found = rig.systemd.look(*names)
+    found = rig.systemd.show_units(*names)
     assert found == {name: rig.systemd.unit(name) for name in names}
     assert [found[name].load for name in names] == ["masked", "not-found", "loaded", "loaded"]
 
@@ -154,7 +156,7 @@ def test_restarts_that_are_asked_for_are_no_crash_loop(rig: Rig) -> None:
 
 def test_start_soon_is_a_start_anew(rig: Rig) -> None:
     name = "runs.service"
-    rig.systemd.start_soon(name)
+    rig.systemd.restart_no_block(name)
 
     def another_than(invocation: str) -> bool | Waiting:
         found = rig.systemd.unit(name)
@@ -162,7 +164,7 @@ def test_start_soon_is_a_start_anew(rig: Rig) -> None:
 
     wait_until(lambda: another_than(""), SETTLE_S, "the start")
     first = rig.systemd.unit(name).invocation
-    rig.systemd.start_soon(name)
+    rig.systemd.restart_no_block(name)
     wait_until(lambda: another_than(first), SETTLE_S, "the restart")
 
 
@@ -173,7 +175,7 @@ def test_a_unit_that_was_edited_has_its_new_command(
     """What was seen a moment ago holds only until `systemctl daemon-reload`, which comes alone."""
     machine, _ = machines
     name = "runs.service"
-    traces = " ".join(map(str, mtime_cache.UNITS))
+    traces = " ".join(map(str, mtime_cache.SYSTEMD_DIRECTORIES))
     machine.sh(f"touch -d '1 minute ago' {traces}")  # or nothing would be cached
     assert [word.text for word in rig.systemd.unit(name).command] == ["sleep", "infinity"]
     machine.write(f"/etc/systemd/system/{name}", RUNS.replace("infinity", "1h"))
@@ -188,7 +190,7 @@ def test_enabling(rig: Rig) -> None:
     assert rig.systemd.unit(name).enabled == "enabled"
     assert not rig.systemd.unit(name).is_active, "enabled is not started"
     rig.systemd.enable(name)
-    rig.systemd.reload()
+    rig.systemd.daemon_reload()
     assert rig.systemd.unit(name).enabled == "enabled"
 
 
@@ -393,14 +395,14 @@ def test_the_words_of_a_command_and_where_each_stands(
         "ExecStart=/bin/sh -c 'exec sleep infinity' --one=${ONE} "
         "$MORE $EMPTY --five=${FIVE}${ONE}\n",
     )
-    rig.systemd.reload()
+    rig.systemd.daemon_reload()
     rig.systemd.start("words.service")
     found = rig.systemd.unit("words.service")
-    words = {word.text: word.place for word in found.command}
+    words = {word.text: word.source_file for word in found.command}
     assert list(words)[-4:] == ["--one=1", "--two", "--three=4", "--five=51"]
     assert words["--two"] == words["--three=4"] == words["--five=51"] == str(options)
     assert words["--one=1"] == words["/bin/sh"] == unit_file
     shown = machine.sh("systemctl show --value --property=ExecMainStartTimestampMonotonic words")
-    assert abs(found.began_s - int(shown) / 1e6) < 1
+    assert abs(found.started_at_s - int(shown) / 1e6) < 1
     assert found.restarts == 0
     machine.sh(f"systemctl stop words; rm {unit_file}; systemctl daemon-reload")

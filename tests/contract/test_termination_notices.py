@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from nodeagent.machine.adapters import termination_notices
-from nodeagent.machine.adapters.termination_notices import Notices
+from nodeagent.machine.adapters.termination_notices import TerminationNoticePoller
 from nodeagent.machine.termination_notice import TerminationNotice
 from tests.servers import serving
 
@@ -56,7 +56,9 @@ def delays_s() -> dict[str, float]:
 
 
 @pytest.fixture
-def notices(pages: Pages, asked: list[str], delays_s: dict[str, float]) -> Iterator[Notices]:
+def notices(
+    pages: Pages, asked: list[str], delays_s: dict[str, float]
+) -> Iterator[TerminationNoticePoller]:
     class Service(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path = self.path.partition("?")[0]
@@ -72,7 +74,7 @@ def notices(pages: Pages, asked: list[str], delays_s: dict[str, float]) -> Itera
             self.do_GET()
 
     with serving(ThreadingHTTPServer(("127.0.0.1", 0), Service)) as server:
-        yield Notices("127.0.0.1", server.server_port)
+        yield TerminationNoticePoller("127.0.0.1", server.server_port)
 
 
 NOTHING = TerminationNotice()
@@ -108,10 +110,10 @@ WARM = TerminationNotice("it goes to its group's warm pool")
     ],
 )
 def test_a_notice(
-    notices: Notices, pages: Pages, given: Pages, notice: TerminationNotice | None
+    notices: TerminationNoticePoller, pages: Pages, given: Pages, notice: TerminationNotice | None
 ) -> None:
     pages |= given
-    assert notices.ask() == notice
+    assert notices.poll() == notice
 
 
 @pytest.mark.parametrize(
@@ -122,42 +124,46 @@ def test_a_notice(
         pytest.param({**TOKEN, SPOT: '{"action": "stop", "time": 1}'}, 0, id="aws-garbled"),
     ],
 )
-def test_a_notice_without_a_time(notices: Notices, pages: Pages, given: Pages, left_s: int) -> None:
+def test_a_notice_without_a_time(
+    notices: TerminationNoticePoller, pages: Pages, given: Pages, left_s: int
+) -> None:
     pages |= given
     before = time.time()
-    notice = notices.ask_at_shutdown(with_azure=True)
+    notice = notices.poll_at_shutdown(with_azure=True)
     assert notice.reason
     assert before <= notice.deadline - left_s <= time.time()
 
 
-def test_a_notice_holds_while_the_service_fails(notices: Notices, pages: Pages) -> None:
+def test_a_notice_holds_while_the_service_fails(
+    notices: TerminationNoticePoller, pages: Pages
+) -> None:
     pages[PREEMPTED] = "TRUE"
-    notice = notices.ask()
+    notice = notices.poll()
     assert notice is not None
     assert notice.reason == "it is preempted"
     pages.clear()
-    assert notices.ask() == notice
+    assert notices.poll() == notice
 
 
 def test_azures_first_answer_may_take_longer_than_any_other(
-    notices: Notices, pages: Pages, delays_s: dict[str, float]
+    notices: TerminationNoticePoller, pages: Pages, delays_s: dict[str, float]
 ) -> None:
     pages |= azure("Freeze", "this")
     delays_s[EVENTS] = termination_notices.TIMEOUT_S + 0.2
-    assert notices.ask() == NOTHING
+    assert notices.poll() == NOTHING
 
 
 def test_a_shutdown_does_not_enable_azures_events(
-    notices: Notices, pages: Pages, asked: list[str]
+    notices: TerminationNoticePoller, pages: Pages, asked: list[str]
 ) -> None:
     pages |= azure("Preempt", "this")
-    assert notices.ask_at_shutdown(with_azure=False) == NOTHING
+    assert notices.poll_at_shutdown(with_azure=False) == NOTHING
     assert EVENTS not in asked
 
 
 def test_a_shutdown_asks_a_silent_address_once(
-    notices: Notices, asked: list[str], delays_s: dict[str, float]
+    notices: TerminationNoticePoller, asked: list[str], delays_s: dict[str, float]
 ) -> None:
     delays_s["/latest/api/token"] = termination_notices.TIMEOUT_S + 0.2
-    assert notices.ask_at_shutdown(with_azure=True) == NOTHING
+    assert notices.poll_at_shutdown(with_azure=True) == NOTHING
     assert asked == ["/latest/api/token"]

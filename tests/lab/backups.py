@@ -138,7 +138,7 @@ def listed(machine: Machine) -> dict[str, Any]:
 
 
 def opened(path: Path) -> contents.Backup:
-    key = contents.key_of(cluster.server_secrets(), LocalPki())
+    key = contents.encryption_key(cluster.server_secrets(), LocalPki())
     return contents.read(LocalBackupTools(), path, key)
 
 

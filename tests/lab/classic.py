@@ -142,7 +142,8 @@ systemctl stop docker.service docker.socket {paths.ENGINE_PORT_UNIT}
 {SYSTEM_ENGINE} rm -f consul swarm-manager swarm-join >/dev/null 2>&1 || true
 systemctl disable docker.service docker.socket {paths.ENGINE_PORT_UNIT} 2>/dev/null
 rm -rf {paths.CONSUL} {paths.IDENTITY} {paths.NODE_TOKEN} {paths.STATUS} {paths.SWARM_MODE}
-rm -rf {paths.ENGINE_TLS} {paths.ENGINE_ENVIRONMENT} {paths.ENGINE_DROP_IN} {paths.STORE_READY}
+rm -rf {paths.ENGINE_TLS} {paths.ENGINE_ENVIRONMENT} {paths.ENGINE_DROP_IN}
+rm -rf {paths.CLUSTER_STORE_READY}
 rm -rf {paths.ENGINE_PORT_SOCKET} {paths.ENGINE_REQUEST} {paths.ENGINE_SIGNED} {paths.ENGINE_RECORD}
 systemctl daemon-reload
 jq 'del(.["cluster-store"], .["cluster-advertise"], .tlsverify, .tlscacert, .tlscert, .tlskey)' \\

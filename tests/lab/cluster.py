@@ -211,7 +211,7 @@ systemctl start nodeagent
 def shorter_waits(machines: Sequence[Machine], seconds: Mapping[str, float]) -> Iterator[None]:
     """Have the agents of these machines wait less long, for as long as the block lasts.
 
-    `seconds` has values for constants of the program, by names like `steps.consul.step.HUNG_S`.
+    `seconds` has values for constants of the program, by names like `agent.main_loop.STUCK_S`.
     """
     for machine in machines:
         machine.write("/srv/waits.json", json.dumps(seconds))

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.agent import step_order
-from nodeagent.agent.status import MARKS
+from nodeagent.agent.status import STATE_SYMBOLS
 from tests.lab import cluster, host, images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import LabError, Waiting, wait_until
@@ -116,7 +116,7 @@ class Screen:
                 if entry["state"] != "held" and self._printed.get((name, step)) != event:
                     self._printed[name, step] = event
                     print(
-                        f"{elapsed_s:6.1f} s  {name:8} {step:9} {MARKS[entry['state']]:2} "
+                        f"{elapsed_s:6.1f} s  {name:8} {step:9} {STATE_SYMBOLS[entry['state']]:2} "
                         f"{entry['sentence']}",
                         file=self._out,
                         flush=True,

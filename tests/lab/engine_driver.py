@@ -98,7 +98,7 @@ def main() -> int:
     host = local_host()
     if sys.argv[1:2] == ["ask"]:
         unit = host.systemd.unit(paths.ENGINE_UNIT)
-        refusal = host.engine_program.refusal(Path(sys.argv[2]), unit.command)
+        refusal = host.engine_program.validation_error(Path(sys.argv[2]), unit.command)
         print(json.dumps({"refusal": refusal}))
         return 0
     if "DEADLINE_S" in os.environ:

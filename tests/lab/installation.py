@@ -57,9 +57,9 @@ def refused(machine: Machine) -> str:
 
 def assert_nothing_is_installed(machine: Machine) -> None:
     names = ("node.yaml", "secrets.json", "bootstrap.json", "bootstrap.py")
-    staged = {str(cloud_config.STAGE / name) for name in names}
+    staged = {str(cloud_config.STAGING_DIRECTORY / name) for name in names}
     assert set(machine.sh("find /opt/nodeagent -type f").splitlines()) == staged
-    assert machine.sh(f"stat -c %a {cloud_config.STAGE}/secrets.json") == "600"
+    assert machine.sh(f"stat -c %a {cloud_config.STAGING_DIRECTORY}/secrets.json") == "600"
     assert (
         machine.sh("find /etc /usr/local /root /var/lib -name '*nodeagent*' -not -path '*/cloud/*'")
         == ""

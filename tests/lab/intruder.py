@@ -481,7 +481,7 @@ def servers_secrets(servers: list[Machine]) -> dict[str, bytes]:
         by_name[f"seed {number} in base64"] = seed.rstrip("=").encode()
         by_name[f"seed {number}"] = base64.b64decode(seed)
     by_name["the CA's key"] = _private_value(pki._authority_key(parsed.seeds("ca")[0]))
-    token = secrets.keys(parsed, pki).server_token
+    token = secrets.derive_keys(parsed, pki).server_token
     assert token is not None
     by_name["server token"] = token.reveal().encode()
     by_name["managers' join token"] = managers_secret(servers[0])

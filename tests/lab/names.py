@@ -174,7 +174,7 @@ def stranger_hears(lab: Lab, machine: Machine) -> list[str]:
 
 def assert_strangers_hear_nothing(lab: Lab, machine: Machine) -> None:
     assert stranger_hears(lab, machine) == ["nothing"] * 2
-    rule = f"pref {dns.RULE} from {dns.ADDRESS} to 10.10.0.0/16 prohibit"
+    rule = f"pref {dns.RULE_PRIORITY} from {dns.ADDRESS} to 10.10.0.0/16 prohibit"
     machine.run("systemctl", "stop", "nodeagent")
     try:
         machine.sh(f"ip rule delete {rule}")

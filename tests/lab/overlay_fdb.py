@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
-from nodeagent.machine.overlay_fdb import loses_rows
+from nodeagent.machine.overlay_fdb import loses_fdb_entries
 from tests.lab import backups
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
@@ -126,4 +126,4 @@ def connect(server: Machine, worker: Machine) -> Pair:
     space = server.sh(f"ls /run/docker/netns/*-{db['NetworkID'][:8]}*")
     version = server.sh("docker version -f '{{.Server.Version}}'")
     print(f"Engine {version}")
-    return Pair(server, worker, space, db["MacAddress"], loses_rows(version))
+    return Pair(server, worker, space, db["MacAddress"], loses_fdb_entries(version))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec.worker_requests import Request, request_id
+from nodeagent.spec.worker_requests import TokenRequest, request_id
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.intruder import (
@@ -44,7 +44,7 @@ class Loot:
         """A request to the servers for this token, or for what is none."""
         wanted = Secret(token)
         sealed = self.pki.seal(self.authority, Secret(text or token))
-        return Request(request_id(wanted), self.generation, sealed).dump()
+        return TokenRequest(request_id(wanted), self.generation, sealed).dump()
 
     def enrol(self, node: str, token: str, *, text: str = "") -> None:
         said = ask(
@@ -61,7 +61,7 @@ class Loot:
 
         def answered() -> str | Waiting:
             _, value = store(server)[f"{PREFIX}enrol/{node}"]
-            request = Request.parse(base64.b64decode(value).decode())
+            request = TokenRequest.parse(base64.b64decode(value).decode())
             assert request is not None
             return request.answer or Waiting(cluster.status(server).get("sentence"))
 

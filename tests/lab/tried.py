@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Mapping
 
-from nodeagent.spec.spec import NEW_IMAGE
+from nodeagent.spec.spec import NEW_CONSUL_IMAGE
 from tests.lab import cluster, host
 from tests.lab.host import LabError, run
 from tests.lab.lab import Machine
@@ -54,7 +54,7 @@ def page(table: Table) -> str:
     for row in sorted(table, key=lambda name: _numbers(name.partition(", Engine ")[2])):
         cells = (table[row].get(consul, "") for consul in consuls)
         lines.append(f"| {row} | {' | '.join(cells)} |")
-    newest = NEW_IMAGE.partition(":")[2]
+    newest = NEW_CONSUL_IMAGE.partition(":")[2]
     if not any(consul.startswith(f"{newest}.") for consul in consuls):
         lines.append(f"\nNew machines get Consul {newest}, which has not been tried.")
     return "\n".join(lines) + "\n"

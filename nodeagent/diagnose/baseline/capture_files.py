@@ -78,7 +78,7 @@ def _add_contents(capture: CaptureContext, items: Items, unread: list[str]) -> N
         return
     hashing = 'sha256sum --zero -- "$@" 2>/dev/null; :'  # a file may be gone by now
     output = capture.probes.run("sh", "-c", hashing, "sh", *unread, timeout_s=HASH_TIMEOUT_S)
-    remaining_bytes = MAX_TOTAL_TEXT_BYTES - sum(len(item.more) for item in items.values())
+    remaining_bytes = MAX_TOTAL_TEXT_BYTES - sum(len(item.detail) for item in items.values())
     for line in output.split("\0")[:-1]:
         sha256, _, path = line.partition("  ")
         item = items[path]

@@ -70,7 +70,7 @@ def iptables(capture: CaptureContext) -> Items:
             elif line.startswith("-A "):
                 positions[chain] += 1
                 if not engine_rule.match(line) and len(items) < MAX_ITEMS:
-                    items[f"{command} {line}"] = Item(more=str(positions[chain]))
+                    items[f"{command} {line}"] = Item(detail=str(positions[chain]))
             elif rest.startswith("DROP "):
                 items[f"{command} -P {chain[1:]}"] = Item("DROP")
             elif rest.startswith("- ") and not engine_rule.match(f"-N {chain[1:]}"):
@@ -103,5 +103,5 @@ def nftables(capture: CaptureContext) -> Items:
         elif chain and text.startswith("type "):
             items[f"chain {chain}"] = Item(text)
         elif chain and handle:
-            items[f"rule {chain} {text}"] = Item(more=handle)
+            items[f"rule {chain} {text}"] = Item(detail=handle)
     return items

@@ -173,7 +173,7 @@ def ports(capture: CaptureContext) -> Items:
         holder = unit[1] if unit else process[2]
         if not holder.startswith("nodeagent"):
             program = f"{process[1]} of {holder}" if unit else process[1]
-            items[f"{protocol} {endpoint}"] = Item(program, more=holder)
+            items[f"{protocol} {endpoint}"] = Item(program, detail=holder)
     return items
 
 

@@ -11,8 +11,8 @@ from nodeagent import paths
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text, stored_containers
-from nodeagent.machine.consul_api import section
-from nodeagent.machine.model import JsonObject, short_name
+from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.model import JsonObject, short_hostname
 
 ENGINE_TIMEOUT_S = 0.6
 _NODE_MAINTENANCE = "_node_maintenance"
@@ -54,9 +54,9 @@ def nodes(capture: CaptureContext) -> Items:
     """Return each Swarm node's availability and labels; works only on a manager."""
     items = {}
     for node in _list_swarm_objects(capture, "/nodes"):
-        name = short_name(node["Description"]["Hostname"])
+        name = short_hostname(node["Description"]["Hostname"])
         items[name] = Item(node["Spec"]["Availability"])
-        for label, value in section(node, "Spec", "Labels").items():
+        for label, value in nested_object(node, "Spec", "Labels").items():
             if not label.startswith("nodeagent."):  # the servers set these
                 items[f"{name}: {label}"] = Item(value)
     return items
@@ -68,17 +68,17 @@ def services(capture: CaptureContext) -> Items:
     for service in _list_swarm_objects(capture, "/services"):
         spec = service["Spec"]
         name = spec["Name"]
-        task = section(spec, "TaskTemplate")
-        container = section(task, "ContainerSpec")
-        replicas = section(spec, "Mode", "Replicated").get("Replicas")
-        ports = section(spec, "EndpointSpec").get("Ports") or ()
+        task = nested_object(spec, "TaskTemplate")
+        container = nested_object(task, "ContainerSpec")
+        replicas = nested_object(spec, "Mode", "Replicated").get("Replicas")
+        ports = nested_object(spec, "EndpointSpec").get("Ports") or ()
         settings = {
             "image": container.get("Image", ""),
-            "constraints": " ".join(section(task, "Placement").get("Constraints") or ()),
+            "constraints": " ".join(nested_object(task, "Placement").get("Constraints") or ()),
             "ports": " ".join(str(port.get("PublishedPort")) for port in ports),
             "mounts": " ".join(mount.get("Source", "") for mount in container.get("Mounts") or ()),
-            "resources": _format_resources(section(task, "Resources")),
-            "logs": section(task, "LogDriver").get("Name", ""),
+            "resources": _format_resources(nested_object(task, "Resources")),
+            "logs": nested_object(task, "LogDriver").get("Name", ""),
         }
         items[name] = Item("" if replicas is None else f"{replicas} replicas")
         for setting, value in settings.items():
@@ -90,7 +90,9 @@ def _format_resources(resources: JsonObject) -> str:
     """Return `Limits.MemoryBytes=1024 …`."""
     pairs = []
     for kind in ("Limits", "Reservations"):
-        pairs += [f"{kind}.{name}={value}" for name, value in section(resources, kind).items()]
+        pairs += [
+            f"{kind}.{name}={value}" for name, value in nested_object(resources, kind).items()
+        ]
     return " ".join(pairs)
 
 
@@ -115,7 +117,7 @@ def maintenance(capture: CaptureContext) -> Items:
         file = capture.probes.stat(path)
         if file is None or file.is_directory:
             continue
-        check = section(json_text.parse(capture.probes.read(path) or "{}"), "Check")
+        check = nested_object(json_text.parse(capture.probes.read(path) or "{}"), "Check")
         check_id = check.get("CheckID", "")
         item = Item(check.get("Notes", ""), file.mtime_s)
         if check_id == _NODE_MAINTENANCE:

@@ -13,7 +13,7 @@ _ACCEPTING_RULE = re.compile(r"(-j (ACCEPT|RETURN|N?F?LOG)|\b(accept|return|log|
 _BLOCKING_RULE = re.compile(r"-j (DROP|REJECT)|\b(drop|reject)\b")
 
 
-class Change(TypedDict):
+class ReportedChange(TypedDict):
     """A difference with its description. The keys are part of the format of bundles."""
 
     subject: str
@@ -25,7 +25,7 @@ class Change(TypedDict):
     take_back: list[str]  # the commands that revert it
 
 
-def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> list[Change]:
+def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> list[ReportedChange]:
     """Return how `current` differs from the last snapshot up to a time, oldest change first."""
     first_seen = {}
     for entry in history.entries:
@@ -36,21 +36,24 @@ def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> lis
         seen_at, seen = first_seen.get((difference.subject, difference.name), (0.0, None))
         after = difference.after
         is_the_same = (seen and seen.value) == (after and after.value)
-        changes.append(told(difference, seen_at if is_the_same else 0.0, at))
+        changes.append(report_difference(difference, seen_at if is_the_same else 0.0, at))
     return sorted(changes, key=lambda change: change["at"] or float("inf"))
 
 
-def recorded_changes(history: SnapshotHistory) -> list[Change]:
+def recorded_changes(history: SnapshotHistory) -> list[ReportedChange]:
     """Return every change in the history, oldest first, including those undone later."""
     changes = []
     for entry in history.entries:
         changes += [
-            told(each, entry.at, entry.at - 1) for each in without_implied(entry.differences)
+            report_difference(each, entry.at, entry.at - 1)
+            for each in without_implied(entry.differences)
         ]
     return changes
 
 
-def told(difference: Difference, seen_at: float, unchanged_at: float) -> Change:
+def report_difference(
+    difference: Difference, seen_at: float, unchanged_at: float
+) -> ReportedChange:
     """Describe a difference that was first seen at `seen_at`, and absent at `unchanged_at`."""
     made_at = difference.after.at if difference.after else 0.0
     return {

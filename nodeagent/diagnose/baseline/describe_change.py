@@ -40,7 +40,7 @@ def _describe_file_change(before: Item | None, after: Item | None) -> str:
         return "is gone"
     mode, owner, content = f"{after.value} ".split(" ", 2)
     if before is None:
-        content_summary = _changed_lines("", after.more) or (
+        content_summary = _changed_lines("", after.detail) or (
             content if content.startswith("->") else ""
         )
         return f"is new: {content_summary.strip()}" if content_summary else "is new"
@@ -51,9 +51,9 @@ def _describe_file_change(before: Item | None, after: Item | None) -> str:
         return f"belongs to {owner}, and belonged to {old_owner}"
     if "->" in content + old_content or "directory" in content + old_content:
         return f"is {_describe_file_type(content)}, and was {_describe_file_type(old_content)}"
-    if after.more == EMPTY_TEXT:
+    if after.detail == EMPTY_TEXT:
         return "was emptied"
-    lines = _changed_lines(before.more, after.more) if before.more and after.more else ""
+    lines = _changed_lines(before.detail, after.detail) if before.detail and after.detail else ""
     return f"was edited: {lines}" if lines else "was edited"
 
 
@@ -75,6 +75,6 @@ def _changed_lines(before: str, after: str) -> str:
     return "; ".join(lines[:MAX_LINES])
 
 
-def date(at: float) -> str:
+def format_time(at: float) -> str:
     """Return a time in s since 1970 as `2026-12-24 18:00:00 UTC`."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))

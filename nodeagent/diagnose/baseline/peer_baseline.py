@@ -14,7 +14,7 @@ import zlib
 from dataclasses import dataclass
 
 from nodeagent.diagnose.baseline import describe_change, topics
-from nodeagent.diagnose.baseline.change_report import Change
+from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
 from nodeagent.machine import json_text
@@ -72,7 +72,7 @@ class BaselineDigest:
             node, at, snapshot, passed_probes = json_text.parse(text)
             name = one_line(str(node))[:63]
             items = comparable_part(parse_snapshot(snapshot))
-            return cls(name, json_text.time_of(at), items, tuple(map(str, passed_probes)))
+            return cls(name, json_text.valid_seconds(at), items, tuple(map(str, passed_probes)))
         except (ValueError, TypeError, AttributeError, IndexError, zlib.error):
             return None
 
@@ -108,7 +108,7 @@ def _is_comparable(subject: str, name: str, item: Item) -> bool:
     return not ENGINE_BRIDGE.search(name)
 
 
-def dump_changes(changes: list[Change]) -> str:
+def dump_changes(changes: list[ReportedChange]) -> str:
     """Return the JSON that a node publishes: how many changes it has recorded, and the latest."""
     last = [[change["at"], change["sentence"][:120]] for change in changes[-MAX_CHANGES:]]
     return json.dumps({"count": len(changes), "last": last})
@@ -119,7 +119,7 @@ def parse_changes(text: str) -> tuple[int, list[tuple[float, str]]]:
     try:
         data = json_text.parse(text)
         last = [
-            (json_text.time_of(at), one_line(str(message))[: describe_change.MAX_CHARACTERS])
+            (json_text.valid_seconds(at), one_line(str(message))[: describe_change.MAX_CHARACTERS])
             for at, message in data["last"][:MAX_CHANGES]
         ]
         return int(data["count"]), last

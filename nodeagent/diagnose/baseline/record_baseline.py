@@ -13,10 +13,10 @@ from nodeagent.diagnose.baseline.snapshots import compare
 from nodeagent.diagnose.facts import Context, baseline_diff
 from nodeagent.diagnose.findings import Verdict
 from nodeagent.errors import HostError
-from nodeagent.machine.model import ABSENT, Op, short_name
+from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 DAY_S = 86400.0  # after which the active probes run again, and a digest is replaced
 OFFERING_WORKERS = 3  # the first ones by name offer their digests
@@ -28,8 +28,8 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
     Returns None if the checks were skipped, because the node still matches a baseline that is less
     than a day old. Raises HostError if the history cannot be written.
     """
-    history = context.once(baseline_diff.load_history)
-    snapshot = context.once(baseline_diff.current_snapshot)
+    history = context.cached(baseline_diff.load_history)
+    snapshot = context.cached(baseline_diff.current_snapshot)
     now = history.next_snapshot_time(host.clock.now())
     matches_baseline = history.healthy_at and not compare(
         history.as_of(history.healthy_at), snapshot
@@ -41,7 +41,7 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
         if is_healthy_verdict(verdict):
             history = replace(history, healthy_at=now, passed_probes=passed_probes)
         history = history.with_snapshot(snapshot, now)
-        if history != context.once(baseline_diff.load_history):
+        if history != context.cached(baseline_diff.load_history):
             host.files.write(paths.SNAPSHOTS, history.dump(), 0o600)
     if context.spec is not None:
         with contextlib.suppress(HostError):  # the next run tries again
@@ -65,7 +65,7 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
     facts = run_checks.collect_facts(context)
     passed_probes: list[str] = []
     for source in active_probes.SOURCES:
-        passed_probes += (facts.known(source) or active_probes.NO_TRIALS)["worked"]
+        passed_probes += (facts.known(source) or active_probes.NO_RESULTS)["worked"]
     return run_checks.diagnose(facts), tuple(passed_probes)
 
 
@@ -79,14 +79,14 @@ def is_healthy_verdict(verdict: Verdict) -> bool:
 
 def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bool) -> None:
     """Publish this node's latest changes in Consul, and renew its role's digest if that is due."""
-    keys = Keys(spec.key_prefix)
-    node = short_name(host.network.hostname())
+    keys = KvKeys(spec.key_prefix)
+    node = short_hostname(host.network.hostname())
     last_changes = peer_baseline.dump_changes(change_report.recorded_changes(history))
     if host.consul.get(keys.changes(node)).get(keys.changes(node), ABSENT).value != last_changes:
         host.consul.transact(Op("set", keys.changes(node), last_changes))
     if spec.is_server:
         _forward_offered_digests(host, keys)
-    role_key = keys.sketch(spec.role)
+    role_key = keys.peer_digest(spec.role)
     digest = BaselineDigest.parse(host.consul.get(role_key).get(role_key, ABSENT).value)
     now = host.clock.now()
     if not is_healthy or (digest is not None and abs(now - digest.at) < DAY_S):
@@ -97,18 +97,18 @@ def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bo
         return
     workers = [each.name for each in host.consul.members() if each.alive and not each.server]
     if node in sorted(workers)[:OFFERING_WORKERS]:
-        host.consul.transact(Op("set", keys.offered_sketch(node), own_digest))
+        host.consul.transact(Op("set", keys.offered_digest(node), own_digest))
 
 
-def _forward_offered_digests(host: Host, keys: Keys) -> None:
+def _forward_offered_digests(host: Host, keys: KvKeys) -> None:
     """Move each offered digest to the key that all workers read, under its worker's name."""
     for key, entry in host.consul.get(f"{keys.prefix}nodes/").items():
         node = key.split("/")[-2]
-        if key != keys.offered_sketch(node):
+        if key != keys.offered_digest(node):
             continue
         writes = [Op("delete", key)]
         digest = BaselineDigest.parse(entry.value)
         if digest is not None:
             packed = replace(digest, node=node, at=host.clock.now()).dump()
-            writes.append(Op("set", keys.sketch("worker"), packed))
+            writes.append(Op("set", keys.peer_digest("worker"), packed))
         host.consul.transact(*writes)

@@ -37,7 +37,7 @@ def commands(difference: Difference, since: float) -> Commands:
 
 def can_revert_file(before: Item | None) -> bool:
     """Whether `nodeagent changes --revert` can restore a file to this state."""
-    return before is None or bool(before.more) or " -> " in before.value
+    return before is None or bool(before.detail) or " -> " in before.value
 
 
 def _shell_quote(text: str) -> str:
@@ -113,7 +113,7 @@ def _revert_iptables(difference: Difference) -> Commands:
         return [f"{program} -D {rule}"]
     chain, _, rest = rule.partition(" ")
     insert = (
-        f"{program} -I {chain} {before.more} {rest} || {command}"  # the chain may be shorter now
+        f"{program} -I {chain} {before.detail} {rest} || {command}"  # the chain may be shorter now
     )
     return [f"{program} -C {rule} || {insert}"]
 
@@ -122,7 +122,7 @@ def _revert_nft(difference: Difference) -> Commands:
     _, name, _, after = difference
     chain = shlex.join(name.split()[1:4])
     if name.startswith("rule ") and after is not None:
-        return [f"nft delete rule {chain} handle {after.more}"]
+        return [f"nft delete rule {chain} handle {after.detail}"]
     if name.startswith("rule "):
         return [f"nft {shlex.quote(f'insert {name}')}"]
     if name.startswith("chain ") and after is not None and "policy drop" in after.value:
@@ -137,13 +137,15 @@ def _revert_sysctl(difference: Difference) -> Commands:
 
 def _revert_port(difference: Difference) -> Commands:
     _, _, before, after = difference
-    if before is not None and after is None and not before.more.isdecimal():
-        return [f"systemctl start {shlex.quote(before.more)}"]
+    if before is not None and after is None and not before.detail.isdecimal():
+        return [f"systemctl start {shlex.quote(before.detail)}"]
     if after is None or before is not None:
         return []
-    if after.more.isdecimal():
-        return [f"grep -qx {shlex.quote(after.value)} /proc/{after.more}/comm && kill {after.more}"]
-    return [f"systemctl stop {shlex.quote(after.more)}"]
+    if after.detail.isdecimal():
+        return [
+            f"grep -qx {shlex.quote(after.value)} /proc/{after.detail}/comm && kill {after.detail}"
+        ]
+    return [f"systemctl stop {shlex.quote(after.detail)}"]
 
 
 def _revert_unit(difference: Difference) -> Commands:

@@ -45,6 +45,6 @@ def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) ->
     else:
         if present is not None and " -> " in present.value:
             host.files.remove(path)  # or the link's target would be overwritten
-        host.files.write(path, before.more.strip(EMPTY_TEXT), int(mode, 8))
+        host.files.write(path, before.detail.strip(EMPTY_TEXT), int(mode, 8))
         host.systemd.execute("chown", owner, str(path))
     return f"{path} is as it was" + (f"; what stood there is {copy}" if copy else "")

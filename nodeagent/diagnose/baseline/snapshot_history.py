@@ -96,9 +96,9 @@ class SnapshotHistory:
             data = json_text.parse(text or "")
             history = cls(
                 latest=parse_snapshot(data["latest"]),
-                first_at=json_text.time_of(data["first_at"]),
+                first_at=json_text.valid_seconds(data["first_at"]),
                 entries=tuple(map(_parse_entry, data["pages"])),
-                healthy_at=json_text.time_of(data["well_at"]),
+                healthy_at=json_text.valid_seconds(data["well_at"]),
                 passed_probes=tuple(map(str, data["worked"])),
             )
             subjects = {each.subject for entry in history.entries for each in entry.differences}
@@ -119,7 +119,7 @@ def parse_snapshot(data: Any) -> Snapshot:
 
 def _parse_item(fields: Any) -> Item:
     value, at, more = fields
-    return Item(str(value), json_text.time_of(at), str(more))
+    return Item(str(value), json_text.valid_seconds(at), str(more))
 
 
 def _parse_entry(fields: Any) -> HistoryEntry:
@@ -128,4 +128,4 @@ def _parse_entry(fields: Any) -> HistoryEntry:
     for subject, name, before, after in stored_differences:
         old, new = (None if item is None else _parse_item(item) for item in (before, after))
         differences.append(Difference(str(subject), str(name), old, new))
-    return HistoryEntry(json_text.time_of(at), differences)
+    return HistoryEntry(json_text.valid_seconds(at), differences)

@@ -18,7 +18,7 @@ class Item(NamedTuple):
 
     value: str = ""
     at: float = 0.0  # when it last changed, in s since 1970; 0 if unknown
-    more: str = ""  # needed to describe or revert a change: a file's text, a rule's position
+    detail: str = ""  # needed to describe or revert a change: a file's text, a rule's position
 
 
 Items = dict[str, Item]  # by name

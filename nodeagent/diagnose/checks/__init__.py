@@ -26,7 +26,13 @@ from nodeagent.diagnose.checks import (
     swarm,
     units,
 )
-from nodeagent.diagnose.facts import Source, active_probes, baseline_diff, engine_config, workloads
+from nodeagent.diagnose.facts import (
+    FactSource,
+    active_probes,
+    baseline_diff,
+    engine_config,
+    workloads,
+)
 from nodeagent.diagnose.facts import boltdb_files as boltdb_facts
 from nodeagent.diagnose.facts import consul as consul_facts
 from nodeagent.diagnose.facts import consul_cluster as consul_cluster_facts
@@ -43,7 +49,7 @@ from nodeagent.diagnose.facts import swarm as swarm_facts
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
-SOURCES: tuple[Source[Any], ...] = (
+SOURCES: tuple[FactSource[Any], ...] = (
     *precondition_facts.SOURCES,
     *steps_facts.SOURCES,
     *host_facts.SOURCES,

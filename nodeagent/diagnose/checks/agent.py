@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from nodeagent import paths
 from nodeagent.diagnose.facts import since_boot_s
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC, STATUS, UNITS, AgentStatus
-from nodeagent.diagnose.facts.steps import STEPS, StepRow
-from nodeagent.diagnose.facts.units import AGENT, CHANGEABLE, PRIVATE, UNIT_LOGS
+from nodeagent.diagnose.facts.steps import STEPS, StepFacts
+from nodeagent.diagnose.facts.units import AGENT, PRIVATE_FILE_MODES, UNIT_LOGS, WRITABLE_BY_OTHERS
 from nodeagent.diagnose.findings import (
     Check,
     Facts,
@@ -66,7 +66,7 @@ def _check_secrets(facts: Facts) -> Iterator[Finding]:
     spec_directory = str(paths.SPEC.parent)
     readable = {}
     foreign = []
-    for path, (mode, owner) in facts[PRIVATE].items():
+    for path, (mode, owner) in facts[PRIVATE_FILE_MODES].items():
         if owner != 0:
             foreign.append(path)
         # The directory of the spec may be listed: the files in it have modes of their own.
@@ -127,7 +127,7 @@ def _check_status_written(facts: Facts) -> Iterator[Finding]:
 
 def _check_installed_files(facts: Facts) -> Iterator[Finding]:
     """Find files of `install` that were changed, and those that other users could change."""
-    steps: list[StepRow] = facts.if_collected(STEPS.name, [])
+    steps: list[StepFacts] = facts.if_collected(STEPS.name, [])
     for step in steps:
         if step["name"] == "install":
             yield failure(
@@ -138,7 +138,7 @@ def _check_installed_files(facts: Facts) -> Iterator[Finding]:
                 is_persistent=True,
                 layer="host",  # for example, systemd treats an empty unit file as masked
             )
-    for path, (mode, owner) in facts.if_collected(CHANGEABLE.name, {}).items():
+    for path, (mode, owner) in facts.if_collected(WRITABLE_BY_OTHERS.name, {}).items():
         fix = f"chown root:root {path}" if owner else f"chmod go-w {path}"
         # Only a warning: mode 0664 is common, and harmless if root is the group's only member.
         yield warning(
@@ -205,7 +205,7 @@ def _role_evidence(facts: Facts, step: str) -> tuple[str, ...]:
     return ()
 
 
-def _check_due_while_paused(steps: list[StepRow]) -> Iterator[Finding]:
+def _check_due_while_paused(steps: list[StepFacts]) -> Iterator[Finding]:
     """Warn of the first due step, because a paused agent will not make its change."""
     if steps and steps[0]["state"] == "due":
         name = steps[0]["name"]
@@ -217,7 +217,7 @@ def _check_due_while_paused(steps: list[StepRow]) -> Iterator[Finding]:
         )
 
 
-def _unfinished_steps(facts: Facts) -> list[StepRow]:
+def _unfinished_steps(facts: Facts) -> list[StepFacts]:
     """Return the steps that are neither done nor held."""
     unfinished = []
     for step in all_steps(facts):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from nodeagent.diagnose.facts.preconditions import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
 from nodeagent.features.backups import retention, status_text
-from nodeagent.steps.records.backup_records import Summary
+from nodeagent.steps.records.backup_records import BackupSummary
 
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:
@@ -15,17 +15,17 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
 
     Only a ready node learns of new backups, and only a server can do something about them.
     """
-    summary = Summary.parse(facts.if_collected(BACKUPS.name, ""))
+    summary = BackupSummary.parse(facts.if_collected(BACKUPS.name, ""))
     if summary is None or facts[SPEC].get("role") != "server":
         return
     if facts[STATUS].get("state") != "ready":
         return
     now = facts[CLOCK]["now"]
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
-    is_unsent &= status_text.is_late(summary, summary.sent_at, now)
-    if status_text.is_late(summary, summary.since, now) or (summary.trouble and is_unsent):
+    is_unsent &= status_text.is_overdue(summary, summary.sent_at, now)
+    if status_text.is_overdue(summary, summary.since, now) or (summary.error and is_unsent):
         cause = f"backups: {status_text.message(summary, now)}"
-    elif retention.BEFORE_COMMAND in summary.trouble:  # the spec's key of the command that failed
+    elif retention.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return

@@ -11,8 +11,8 @@ from nodeagent import paths
 from nodeagent.diagnose.checks.consul_common import replace_database_command
 from nodeagent.diagnose.checks.engine_common import Commands
 from nodeagent.diagnose.facts.boltdb_files import (
-    CONSUL,
-    CONTAINERD,
+    CONSUL_DATABASES,
+    CONTAINERD_DATABASE,
     DATABASES,
     SYSTEM_ENGINE_ROOT,
     Databases,
@@ -43,12 +43,12 @@ def _check_databases(facts: Facts) -> Iterator[Finding]:
 
 def _new_database_commands(facts: Facts, path: str) -> Commands:
     """Return the commands that give the daemon a new database, and keep the damaged one."""
-    if path in CONSUL:
+    if path in CONSUL_DATABASES:
         return (replace_database_command(facts),)
     unit = paths.ENGINE_UNIT
     if path.startswith(SYSTEM_ENGINE_ROOT):
         unit = paths.SYSTEM_ENGINE_UNIT
-    elif path == CONTAINERD:
+    elif path == CONTAINERD_DATABASE:
         unit = "containerd.service"
         if facts[DATABASES]["has_snapshots"]:
             return (f"restore {path} from a backup: images and containers are lost without it",)

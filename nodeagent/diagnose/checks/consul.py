@@ -41,9 +41,9 @@ from nodeagent.diagnose.checks.consul_common import (
     was_just_restarted,
 )
 from nodeagent.diagnose.facts.consul import CONSUL_FILES, CONSUL_LOG, CONSUL_STATUS, ConsulStatus
-from nodeagent.diagnose.facts.consul_cluster import CONSUL_INGRESS, CONSUL_LED
+from nodeagent.diagnose.facts.consul_cluster import CONSUL_INGRESS, CONSUL_QUORUM
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
-from nodeagent.diagnose.facts.units import Process
+from nodeagent.diagnose.facts.units import ProcessFacts
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.diagnose.step_findings import (
     find_step,
@@ -51,8 +51,8 @@ from nodeagent.diagnose.step_findings import (
     step_finding,
     wake_agent_command,
 )
-from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER
-from nodeagent.steps.swarm.orphaned_workers import ASK_AGAIN
+from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
+from nodeagent.steps.swarm.orphaned_workers import NEW_TOKEN_COMMAND
 
 DAY_S = 86400
 # Consul is in a crash loop after this many restarts in a row, if it has been up for less than this.
@@ -351,7 +351,7 @@ def _check_crash_loop(status: ConsulStatus) -> Iterator[Finding]:
     uptime_s = status.get("age_s", CRASH_LOOP_UPTIME_S)
     if restarts >= CRASH_LOOP_RESTARTS and uptime_s < CRASH_LOOP_UPTIME_S:
         cause = f"Consul has exited {restarts} times, last {uptime_s} s ago"
-        yield warning(cause=shorten(cause), fix=(f"{SYSTEM_DOCKER} logs --tail 50 consul",))
+        yield warning(cause=shorten(cause), fix=(f"{SYSTEM_DOCKER_COMMAND} logs --tail 50 consul",))
 
 
 def _why_not_running(facts: Facts, status: ConsulStatus, reason: str) -> tuple[str, str]:
@@ -362,10 +362,10 @@ def _why_not_running(facts: Facts, status: ConsulStatus, reason: str) -> tuple[s
     if state == "absent":
         return f"there is no Consul {kind} on this node", wake_agent_command(facts)
     if state == "paused":
-        return "Consul's container is paused", f"{SYSTEM_DOCKER} unpause consul"
+        return "Consul's container is paused", f"{SYSTEM_DOCKER_COMMAND} unpause consul"
     if state == "lost":
         return "Consul has ended, and the System Engine has not noticed", restart
-    start = f"{SYSTEM_DOCKER} start consul" if kind == "container" else restart
+    start = f"{SYSTEM_DOCKER_COMMAND} start consul" if kind == "container" else restart
     if reason:
         return f"Consul does not start: {reason}", start
     if status.get("is_oom"):
@@ -413,7 +413,7 @@ def _check_http(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _why_no_answer(facts: Facts, listener: Process) -> tuple[str, str]:
+def _why_no_answer(facts: Facts, listener: ProcessFacts) -> tuple[str, str]:
     """Return why the listener accepts connections but does not answer, and the fix."""
     program = describe_process(listener, "some process")
     state = listener.get("state")  # see proc(5)
@@ -450,7 +450,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=shorten(cause),
             evidence=(orphaned_workers,),
-            fix=(f"on each of them: {ASK_AGAIN}",),
+            fix=(f"on each of them: {NEW_TOKEN_COMMAND}",),
         )
     # Ignore ACL errors from before the current token, and from times without a reachable server.
     entries = (facts.known(CONSUL_LOG) or {}).get("entries", ())
@@ -469,7 +469,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
 
 def _token_refusal_finding(facts: Facts) -> Finding | None:
     """Return a failure if Consul refuses the recovery token or the node's: `403 ACL not found`."""
-    leader_facts = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_QUORUM) or {}
     token_refusal = leader_facts.get("token", "")
     recovery_refusal = request_error(facts, "self")
     fix = wake_agent_command(facts)

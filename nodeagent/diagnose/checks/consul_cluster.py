@@ -36,10 +36,10 @@ from nodeagent.diagnose.checks.consul_common import (
 from nodeagent.diagnose.facts.consul import CONSUL_LOG
 from nodeagent.diagnose.facts.consul_cluster import (
     CONSUL_DNS,
-    CONSUL_LED,
-    Member,
-    OwnConsul,
-    RaftRow,
+    CONSUL_QUORUM,
+    ConsulSelfFacts,
+    MemberFacts,
+    RaftServerFacts,
     ServerHealth,
 )
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
@@ -69,11 +69,11 @@ DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
 # -- members
 
 
-def _members(facts: Facts) -> list[Member]:
+def _members(facts: Facts) -> list[MemberFacts]:
     return consul_agent(facts).get("members") or []
 
 
-def _alive_members(facts: Facts) -> list[Member]:
+def _alive_members(facts: Facts) -> list[MemberFacts]:
     return [member for member in _members(facts) if member["status"] == "alive"]
 
 
@@ -82,18 +82,18 @@ def _own_address(facts: Facts) -> str:
     return consul_self(facts).get("address", "")
 
 
-def _other_alive_members(facts: Facts) -> list[Member]:
+def _other_alive_members(facts: Facts) -> list[MemberFacts]:
     own_address = _own_address(facts)
     return [member for member in _alive_members(facts) if member["address"] != own_address]
 
 
-def _alive_servers(facts: Facts) -> list[Member]:
+def _alive_servers(facts: Facts) -> list[MemberFacts]:
     return [member for member in _alive_members(facts) if member["is_server"]]
 
 
 def _registered_nodes(facts: Facts) -> list[dict[str, str]]:
     """Return the nodes that the agents have registered in Consul's catalogue."""
-    leader_facts = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_QUORUM) or {}
     return leader_facts.get("nodes", [])
 
 
@@ -124,7 +124,7 @@ def _join_sorted(items: Iterable[str], limit: int = 3) -> str:
     return join_first(sorted(set(items)), limit)
 
 
-def _join_members(members: Iterable[Member]) -> str:
+def _join_members(members: Iterable[MemberFacts]) -> str:
     return _join_sorted(f"{member['name']} ({member['address']})" for member in members)
 
 
@@ -437,7 +437,7 @@ def _no_leader_on_worker_finding(facts: Facts) -> Finding:
     )
 
 
-def _lost_quorum_finding(facts: Facts, own: OwnConsul) -> Finding:
+def _lost_quorum_finding(facts: Facts, own: ConsulSelfFacts) -> Finding:
     """Return the failure for a server whose cluster has lost its leader.
 
     The Raft configuration says who votes. A voter that is alive in gossip may still not answer
@@ -482,7 +482,7 @@ def _lost_quorum_finding(facts: Facts, own: OwnConsul) -> Finding:
     )
 
 
-def _moved_servers(servers: list[Member], raft: list[RaftRow]) -> set[str]:
+def _moved_servers(servers: list[MemberFacts], raft: list[RaftServerFacts]) -> set[str]:
     """Describe each server whose address in Raft is not its current one, matched by node id."""
     former_addresses = {server["id"]: server["address"] for server in raft}
     moved = set()
@@ -607,7 +607,7 @@ def _check_gossip_udp(facts: Facts) -> Iterator[Finding]:
 
 def _check_autopilot(facts: Facts) -> Iterator[Finding]:
     """Report from Consul's autopilot: unhealthy servers, no failure tolerance, too few voters."""
-    leader_facts = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_QUORUM) or {}
     if "autopilot" not in leader_facts:  # as on a worker
         return
     servers = leader_facts["autopilot"]["servers"]
@@ -694,7 +694,7 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
 def _check_services(facts: Facts) -> Iterator[Finding]:
     """Find services of this node that the agent has not registered, or that are critical."""
     yield from step_findings(facts, "services")
-    leader_facts = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_QUORUM) or {}
     for id_, state in leader_facts.get("services", {}).items():
         if state["status"] != "critical" or not state["output"]:  # or it has not run yet
             continue
@@ -702,7 +702,7 @@ def _check_services(facts: Facts) -> Iterator[Finding]:
         name = id_.removeprefix(SERVICE_ID_PREFIX)
         if "TTL expired" in output:
             reason = "the agent has not renewed its check in time"
-        elif name in node_registration.VOUCHED:
+        elif name in node_registration.TTL_CHECKED_SERVICES:
             continue  # the output is the agent's own status, which ag.status reports
         elif _is_port_open_again(facts, output):
             continue

@@ -14,13 +14,18 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.diagnose.facts.consul import CONSUL_LOG, CONSUL_STATUS
-from nodeagent.diagnose.facts.consul_cluster import CONSUL_AGENT, CONSUL_LED, ConsulAgent, OwnConsul
+from nodeagent.diagnose.facts.consul_cluster import (
+    CONSUL_AGENT,
+    CONSUL_QUORUM,
+    ConsulAgentFacts,
+    ConsulSelfFacts,
+)
 from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
-from nodeagent.diagnose.facts.units import Process
+from nodeagent.diagnose.facts.units import ProcessFacts
 from nodeagent.diagnose.findings import Facts, Finding, failure
 from nodeagent.diagnose.step_findings import find_step, step_finding
 from nodeagent.machine import consul_log
-from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER
+from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER_COMMAND
 
 RECENT_S = 90.0  # Consul repeats joins, probes, RPCs and state syncs more often than this
 ELECTION_S = 15.0  # the longest that an election takes, even on a busy machine
@@ -37,13 +42,13 @@ BROKEN_BY_OTHER_MEMBER = ("consul.members", "consul.autopilot")
 RECOVER_COMMAND = "nodeagent recover  # if they are gone for good; it shows what it would do"
 
 IPV4_ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
-_EXIT_MESSAGE = rf"^==> |Error starting agent|^\* (?!Failed to join)|{consul_log.CRASH}"
+_EXIT_MESSAGE = rf"^==> |Error starting agent|^\* (?!Failed to join)|{consul_log.CRASH_PATTERN}"
 
 
 # -- Consul's state and log
 
 
-def consul_agent(facts: Facts) -> ConsulAgent:
+def consul_agent(facts: Facts) -> ConsulAgentFacts:
     """Return what the local Consul agent answers; {} if nothing.
 
     Raises NotKnownError if it could not be queried.
@@ -51,7 +56,7 @@ def consul_agent(facts: Facts) -> ConsulAgent:
     return facts[CONSUL_AGENT] or {}
 
 
-def consul_self(facts: Facts) -> OwnConsul:
+def consul_self(facts: Facts) -> ConsulSelfFacts:
     """Return the local Consul's name, address, datacenter and Raft state; {} if it gave none.
 
     Raises NotKnownError if it could not be queried.
@@ -144,7 +149,7 @@ def evidence_lines(*items: str | Path) -> tuple[str, ...]:
 def consul_step_finding(facts: Facts, name: str, *step_filter: ReasonCode | Path) -> Finding | None:
     """Return a step's finding on Consul's files: a failure if Consul is broken, else a warning."""
     agent = facts.known(CONSUL_AGENT) or {}
-    leader_facts = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_QUORUM) or {}
     is_refused = agent.get("errors", {}).get("self", "").startswith("4")
     is_broken = (
         not agent.get("leader") or is_refused or leader_facts.get("token", "").startswith("4")
@@ -204,7 +209,7 @@ def port_conflict_messages(facts: Facts) -> list[str]:
     return recent_log_messages(facts, consul_log.ADDRESS_IN_USE)
 
 
-def describe_process(listener: Process | None, default: str) -> str:
+def describe_process(listener: ProcessFacts | None, default: str) -> str:
     """Return `nginx (process 12)` for a port's listener; `default` if only root may see it."""
     if not listener:
         return default
@@ -217,7 +222,7 @@ def describe_process(listener: Process | None, default: str) -> str:
 def restart_consul_command(facts: Facts) -> str:
     spec = facts.known(SPEC) or {}
     if spec.get("runtime") == "container":
-        return f"{SYSTEM_DOCKER} restart {CONTAINER}"
+        return f"{SYSTEM_DOCKER_COMMAND} restart {CONTAINER}"
     return f"systemctl restart {paths.CONSUL_UNIT}"
 
 

@@ -16,7 +16,7 @@ from nodeagent.diagnose.checks.engine_common import (
     short_json,
     validation_error,
 )
-from nodeagent.diagnose.facts.network import CARDS, addresses_of
+from nodeagent.diagnose.facts.network import INTERFACES, interface_addresses
 from nodeagent.diagnose.findings import Facts
 from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_schema import CHOICES, FLAT_OPTIONS
@@ -42,7 +42,7 @@ def impossible_values(facts: Facts) -> Iterator[str]:
 def _invalid_networks(options: Options) -> Iterator[str]:
     """Yield invalid networks and registry URLs, which the step `engine` refuses too."""
     networks = {key: options.get(key) for key in NETWORK_OPTIONS}
-    reason, _ = daemon_json_rules.refusal(networks, "", has_consul=True, is_classic=True)
+    reason, _ = daemon_json_rules.problem_and_fix(networks, "", has_consul=True, is_classic=True)
     bip = options.get("bip")
     if reason:
         yield reason
@@ -105,7 +105,7 @@ def _invalid_hosts(facts: Facts, options: Options) -> Iterator[str]:
     hosts = options.get("hosts")
     if not isinstance(hosts, list):
         return
-    own_addresses = addresses_of(facts.known(CARDS))
+    own_addresses = interface_addresses(facts.known(INTERFACES))
     for host in hosts:
         scheme, _, endpoint = str(host).rpartition("://")
         address, _, _ = endpoint.rpartition(":")

@@ -33,7 +33,7 @@ from nodeagent.diagnose.checks.engine_common import (
     socket_is_directory_finding,
     with_start_if_down,
 )
-from nodeagent.diagnose.facts.engine import CLASSIC, INFO, PING, line_time
+from nodeagent.diagnose.facts.engine import CLASSIC_PORT, INFO, PING, log_line_time
 from nodeagent.diagnose.facts.engine_config import DATA_ROOT, ENGINE_SERVICE, PROGRAM, DataRoot
 from nodeagent.diagnose.findings import (
     Check,
@@ -45,11 +45,11 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import StepFilter, step_findings
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
 from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
-from nodeagent.spec.engine_options import CLASSIC_BEFORE, DEFAULT_DATA_ROOT
-from nodeagent.steps.engine.step import OLDEST
+from nodeagent.spec.engine_options import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
+from nodeagent.steps.engine.step import MIN_VERSION
 
 CONTAINERD = "containerd.service"
 MAX_CLIENT_API = (1, 45)  # the newest that our client of the Engine speaks (docker-py 7.2)
@@ -71,16 +71,16 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
     installed = installed_version(facts)
     if not installed:
         return
-    if installed_version_number(facts) < OLDEST:
+    if installed_version_number(facts) < MIN_VERSION:
         yield failure(
-            cause=f"Docker Engine {installed} is older than {OLDEST[0]}.{OLDEST[1]}",
+            cause=f"Docker Engine {installed} is older than {MIN_VERSION[0]}.{MIN_VERSION[1]}",
             fix=("apt-get update", "apt-get install --only-upgrade docker.io"),
             explains=BROKEN_WITHOUT_SWARM,
         )
         return
     asked_mode = facts.known_object("spec").get("mode")
     is_classic = "classic" in (asked_mode, facts.get("mode"))
-    if is_classic and installed_version_number(facts) >= CLASSIC_BEFORE:
+    if is_classic and installed_version_number(facts) >= CLUSTER_STORE_REMOVED_IN:
         yield _too_new_for_classic_finding(facts, installed)
         return  # the one that still runs must not be restarted
     running = running_info(facts).get("version")
@@ -109,10 +109,10 @@ def _check_build(facts: Facts) -> Iterator[Finding]:
     Debian leaves it out from 20.10.17 on. Such an Engine does not start.
     """
     store = daemon_json_options(facts).get("cluster-store")
-    if not store or installed_version_number(facts) >= CLASSIC_BEFORE:
+    if not store or installed_version_number(facts) >= CLUSTER_STORE_REMOVED_IN:
         return
     has_consul = facts[PROGRAM].get("has_consul") is not False
-    reason, _ = daemon_json_rules.refusal(
+    reason, _ = daemon_json_rules.problem_and_fix(
         {"cluster-store": store}, installed_version(facts), has_consul=has_consul, is_classic=True
     )
     if reason or search_exit_log(facts, "discovery service not supported"):
@@ -333,7 +333,7 @@ def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
 
     Overlay networks are stored there. Without it, the Engine sees only its local networks.
     """
-    classic = facts[CLASSIC]
+    classic = facts[CLASSIC_PORT]
     store = daemon_json_options(facts).get("cluster-store")
     if not classic or not store:
         return
@@ -343,7 +343,7 @@ def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="the Engine still shows Consul another token than "
             f"{paths.ENGINE_ENVIRONMENT} holds",
-            evidence=(f"/proc/PID/environ of dockerd: {CONSUL_TOKEN} differs",),
+            evidence=(f"/proc/PID/environ of dockerd: {CONSUL_TOKEN_VARIABLE} differs",),
             fix=RESTART_ENGINE,
             explains=BROKEN_WITHOUT_SWARM,
         )
@@ -367,7 +367,7 @@ def _check_recent_store_failure(facts: Facts) -> Iterator[Finding]:
         match = re.search(r"in discovery failed: (.*)", line)
         if match is None:
             continue
-        age_s = now - line_time(line)
+        age_s = now - log_line_time(line)
         if age_s < RECENT_STORE_FAILURE_S:
             reason = match[1][:60].strip('"')
             yield failure(
@@ -385,7 +385,7 @@ def _check_drop_in(facts: Facts) -> Iterator[Finding]:
     The drop-in gives the Engine its token for Consul and its port, and has it wait for Consul
     before it starts.
     """
-    if not facts[CLASSIC]:
+    if not facts[CLASSIC_PORT]:
         return
     ours = str(paths.ENGINE_DROP_IN)
     from_step = list(
@@ -417,7 +417,7 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
 
     Without the port, the Swarm cannot use this node, although its Engine runs.
     """
-    classic = facts[CLASSIC]
+    classic = facts[CLASSIC_PORT]
     if not classic:
         return
     path = paths.ENGINE_CERTIFICATE

@@ -13,18 +13,18 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import since_boot_s
-from nodeagent.diagnose.facts.engine import INFO, LOG, Info, Log
+from nodeagent.diagnose.facts.engine import INFO, LOG, EngineInfoFacts, EngineLog
 from nodeagent.diagnose.facts.engine_config import (
-    APPLIED,
+    APPLIED_OPTIONS,
     CLOCK_TOLERANCE_S,
     ENGINE_SERVICE,
     OPTIONS_FILE,
     PROGRAM,
-    Flag,
+    DockerdFlag,
     options_in,
 )
 from nodeagent.diagnose.findings import Facts, Finding, failure
-from nodeagent.machine.dockerd_flags import version_of
+from nodeagent.machine.dockerd_flags import major_minor
 from nodeagent.spec.engine_options import Options
 
 Commands = tuple[str, ...]  # of a fix, to be copied into a shell
@@ -57,7 +57,7 @@ def _engine_unit(facts: Facts) -> dict[str, str]:
 
 def is_agent_restarting_engine(facts: Facts) -> bool:
     """Whether the agent is about to restart the Engine, or to verify that it runs after that."""
-    applied = facts.known(APPLIED)
+    applied = facts.known(APPLIED_OPTIONS)
     return applied is not None and applied["is_busy"]
 
 
@@ -86,10 +86,10 @@ def installed_version(facts: Facts) -> str:
 
 def installed_version_number(facts: Facts) -> tuple[int, ...]:
     """Return (major, minor) of the installed program."""
-    return version_of(installed_version(facts))
+    return major_minor(installed_version(facts))
 
 
-def running_info(facts: Facts) -> Info:
+def running_info(facts: Facts) -> EngineInfoFacts:
     """Return the running Engine's answer to GET /info; {} if it is not known."""
     return facts.known(INFO) or {}
 
@@ -99,9 +99,9 @@ def running_options(facts: Facts) -> Options:
     return running_info(facts).get("options") or {}
 
 
-def engine_log(facts: Facts) -> Log:
+def engine_log(facts: Facts) -> EngineLog:
     """Return the Engine's log since its last start; an empty one where it is not known."""
-    return facts.known(LOG) or Log(lines=[], reloaded_s=0.0)
+    return facts.known(LOG) or EngineLog(lines=[], reloaded_s=0.0)
 
 
 def validation_error(facts: Facts) -> str | None:
@@ -113,7 +113,7 @@ def validation_error(facts: Facts) -> str | None:
     return facts[PROGRAM].get("refusal")
 
 
-def dockerd_flags_by_name(facts: Facts) -> dict[str, Flag]:
+def dockerd_flags_by_name(facts: Facts) -> dict[str, DockerdFlag]:
     """Return the options on the Engine's command line; {} where they are not known."""
     service = facts.known(ENGINE_SERVICE)
     return service["flags"] if service else {}

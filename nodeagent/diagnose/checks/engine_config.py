@@ -43,7 +43,7 @@ from nodeagent.diagnose.checks.engine_common import (
 )
 from nodeagent.diagnose.facts.engine import INFO
 from nodeagent.diagnose.facts.engine_config import (
-    APPLIED,
+    APPLIED_OPTIONS,
     CLOCK_TOLERANCE_S,
     DATA_ROOT,
     OPTIONS_FILE,
@@ -57,13 +57,13 @@ from nodeagent.machine import dockerd_flags
 from nodeagent.machine.model import JsonObject
 from nodeagent.spec import daemon_json_rules, daemon_json_schema, engine_options
 from nodeagent.spec.daemon_json_schema import (
-    AS_OF,
+    ADDED_IN,
     CLUSTER_STORE_KEYS,
     KEYS_OF_SEVERAL_TYPES,
-    SINCE,
-    TYPE_OF,
-    UNTIL,
-    nearest,
+    NEWEST_KNOWN_VERSION,
+    REMOVED_IN,
+    TYPE_BY_KEY,
+    closest_match,
 )
 
 REFUSES_EMPTY_BEFORE = (23, 0)  # and a byte-order mark; newer Engines accept both
@@ -179,14 +179,14 @@ def _check_types(facts: Facts) -> Iterator[Finding]:
     if validation_error(facts) == "":
         return
     for key, value in daemon_json_options(facts).items():
-        if key in TYPE_OF and value is not None:
+        if key in TYPE_BY_KEY and value is not None:
             for fault in _type_faults(key, value):
                 yield _start_failure(facts, f"{fault[:MAX_QUOTING_CAUSE_LENGTH]} ({DAEMON_JSON})")
 
 
 def _type_faults(key: str, value: Any) -> Iterator[str]:
     """Yield a message for each part of an option's value that has the wrong type."""
-    fault = daemon_json_schema.fault({key: value})
+    fault = daemon_json_schema.first_problem({key: value})
     if fault:
         yield fault
     elif key in MEMBER_TYPES:
@@ -229,20 +229,20 @@ def _unknown_keys_in(error: str) -> list[str]:
 
 def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     """Return why this Engine cannot know a key, according to our tables; "" if it may know it."""
-    number = dockerd_flags.version_of(build)
-    if key in UNTIL and number >= UNTIL[key]:
+    number = dockerd_flags.major_minor(build)
+    if key in REMOVED_IN and number >= REMOVED_IN[key]:
         if key in CLUSTER_STORE_KEYS:
-            return daemon_json_rules.store_removed(key, build)
+            return daemon_json_rules.store_removed_message(key, build)
         return f"{key} was removed before Docker Engine {build}"
-    if key in SINCE and number < SINCE[key]:
+    if key in ADDED_IN and number < ADDED_IN[key]:
         return f"{key} came after Docker Engine {build}"
-    known = {*TYPE_OF, *KEYS_OF_SEVERAL_TYPES, *also_known}
+    known = {*TYPE_BY_KEY, *KEYS_OF_SEVERAL_TYPES, *also_known}
     if key in known:
         return ""
-    suggestion = nearest(key, known)
+    suggestion = closest_match(key, known)
     if suggestion:
         return f"the Engine knows no option {key}: did you mean {suggestion}?"
-    return "" if number > AS_OF else f"the Engine knows no option {key}"
+    return "" if number > NEWEST_KNOWN_VERSION else f"the Engine knows no option {key}"
 
 
 def _check_flags(facts: Facts) -> Iterator[Finding]:
@@ -293,7 +293,7 @@ def _check_log_options(facts: Facts) -> Iterator[Finding]:
     if not all(isinstance(text, str) for text in log_opts.values()):
         return
     options = {"log-driver": driver, "log-opts": log_opts}
-    reason, _ = daemon_json_rules.refusal(
+    reason, _ = daemon_json_rules.problem_and_fix(
         options, installed_version(facts), has_consul=True, is_classic=True
     )
     if not reason:
@@ -376,8 +376,8 @@ def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
     evidence = "native Swarm: the spec"
     if root["has_swarm"]:
         evidence = f"native Swarm: {root['path']}/swarm"
-    for key in daemon_json_rules.NOT_WITH_SWARM:
-        if key in UNTIL and installed_version_number(facts) >= UNTIL[key]:
+    for key in daemon_json_rules.INCOMPATIBLE_WITH_SWARM:
+        if key in REMOVED_IN and installed_version_number(facts) >= REMOVED_IN[key]:
             continue  # the Engine does not know it, which another check says
         is_flag = flag_value(facts, key, "false") != "false"
         if daemon_json_options(facts).get(key) or is_flag:
@@ -389,7 +389,7 @@ def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
                 facts, cause, evidence, fix=_remove_setting_commands(key, source_file)
             )
     flag_values = {key: option["values"] for key, option in dockerd_flags_by_name(facts).items()}
-    if daemon_json_rules.has_firewall_without_swarm(
+    if daemon_json_rules.has_swarm_incompatible_firewall(
         daemon_json_options(facts), flag_values, installed_version(facts)
     ):
         key = "firewall-backend"
@@ -423,7 +423,7 @@ def _check_agent_options(facts: Facts) -> Iterator[Finding]:
     whose value was changed belongs to the owner from then on, and the agent leaves it alone.
     """
     yield from step_findings(facts, "engine", AGENT_OPTION_CODES)
-    applied = facts[APPLIED]
+    applied = facts[APPLIED_OPTIONS]
     if applied["is_busy"] or find_step(facts, "engine").get("state") != "due":
         return
     present = _flatten_options(daemon_json_options(facts))
@@ -452,7 +452,7 @@ def _flatten_options(options: JsonObject) -> JsonObject:
     """Return options in the flat form in which the agent records what it has applied."""
     if not isinstance(options.get("log-opts", {}), dict):
         return options
-    return engine_options.flat(options)
+    return engine_options.flatten(options)
 
 
 def _check_drift(facts: Facts) -> Iterator[Finding]:
@@ -462,7 +462,7 @@ def _check_drift(facts: Facts) -> Iterator[Finding]:
     which that does not show, its modification time is compared with the last start or reload.
     """
     file = facts[OPTIONS_FILE]
-    record = facts[APPLIED]
+    record = facts[APPLIED_OPTIONS]
     info = facts[INFO]
     if not info or not is_engine_running(facts):
         return
@@ -501,7 +501,9 @@ def _differences_from_running(facts: Facts, *, is_newer: bool) -> Iterator[str]:
         value = present.get(key)
         if value is None or key in dockerd_flags_by_name(facts):
             continue
-        if engine_options.plain(value) != engine_options.plain(running_value):
+        if engine_options.normalize_for_comparison(
+            value
+        ) != engine_options.normalize_for_comparison(running_value):
             yield (
                 f"{key} is {short_json(value)} in {DAEMON_JSON} "
                 f"and {short_json(running_value)} in the running Engine"

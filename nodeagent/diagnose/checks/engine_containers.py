@@ -29,15 +29,15 @@ from nodeagent.diagnose.facts.engine import (
     BRIDGES,
     CHAINS,
     DNS_ANSWERS,
-    KEPT_PORTS,
-    LOOPS,
+    LEAKED_PORTS,
     OTHER_CHAINS,
     PING,
+    RESTART_LOOPS,
     BridgeNetwork,
     Chains,
     OtherChains,
 )
-from nodeagent.diagnose.facts.network import BRIDGE_NAMES, CARDS
+from nodeagent.diagnose.facts.network import BRIDGE_NAMES, INTERFACES
 from nodeagent.diagnose.findings import (
     Check,
     Facts,
@@ -48,7 +48,7 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import find_step
-from nodeagent.machine.dockerd_flags import NETWORK_STORE
+from nodeagent.machine.dockerd_flags import NETWORK_DB
 from nodeagent.spec import engine_options
 
 CRASH_LOOP_RESTARTS = 4  # fewer may be a coincidence
@@ -142,7 +142,7 @@ def _other_rule_set_finding(other: OtherChains, *, is_moved: bool) -> Finding:
 
 def _bridge_addresses(facts: Facts) -> dict[str, list[str]]:
     """Return the addresses of each of Docker's bridges on this machine."""
-    interfaces = facts[CARDS]["cards"]
+    interfaces = facts[INTERFACES]["cards"]
     return {
         name: interfaces[name]["addresses"] for name in interfaces if name.startswith(BRIDGE_NAMES)
     }
@@ -216,7 +216,7 @@ def _check_crash_loops(facts: Facts) -> Iterator[Finding]:
 
     Their restart policy has the Engine start them for ever. The cause is inside the container.
     """
-    for container in facts[LOOPS]:
+    for container in facts[RESTART_LOOPS]:
         if container["restarts"] < CRASH_LOOP_RESTARTS:
             continue
         reason = container["error"] or f"exit status {container['status']}"
@@ -238,7 +238,7 @@ def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
     that the Engine does not find them. The file's format requires both names to have the same
     length.
     """
-    database = f"{facts['engine.root']['path']}/{NETWORK_STORE}"
+    database = f"{facts['engine.root']['path']}/{NETWORK_DB}"
     fix: Commands = (
         "systemctl stop docker.socket docker.service",
         f"sed -i.kept s/bridge-endpoint/bridge-leftover/g {database}",
@@ -246,7 +246,7 @@ def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
     )
     if running_options(facts).get("live-restore"):  # containers and their ports outlive the Engine
         fix = ("IDS=$(docker ps -q); docker stop $IDS", *fix, "docker start $IDS")
-    for port, age_s in facts[KEPT_PORTS].items():
+    for port, age_s in facts[LEAKED_PORTS].items():
         if age_s > CONTAINER_START_S:
             evidence = f"docker-proxy has held {port} for {age_s} s, and `docker ps` lacks it"
             yield warning(

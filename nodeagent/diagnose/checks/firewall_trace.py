@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
-from nodeagent.diagnose.facts.network import MAX_RULES, Firewall, nft_row
+from nodeagent.diagnose.facts.network import MAX_RULES, Firewall, nft_chain_or_rule
 from nodeagent.machine.model import JsonObject
 
 MAX_DEPTH = 20  # of jumps between chains, which may form a loop
@@ -30,7 +30,7 @@ class Packet:
     source: str
     destination: str
     interface: str  # by which it arrives or leaves
-    is_in: bool = True
+    is_inbound: bool = True
 
 
 Condition = Callable[[Packet], bool]
@@ -65,7 +65,7 @@ Table = tuple[ChainsByName, Hooks]
 Tables = list[Table]
 
 
-def parsed(firewall: Firewall) -> Tables:
+def parse_firewall(firewall: Firewall) -> Tables:
     """Parse the fact `net.firewall`, once for any number of packets."""
     iptables = _parse_iptables(firewall["iptables"])
     iptables_hooks = {"INPUT": "input", "OUTPUT": "output"}
@@ -96,9 +96,9 @@ def iptables_program_for(rules: Iterable[str]) -> str:
     return IPTABLES_LEGACY if all(IPTABLES_LEGACY in rule for rule in rules) else "iptables"
 
 
-def dropped(tables: Tables, packet: Packet) -> str:
+def find_dropping_rule(tables: Tables, packet: Packet) -> str:
     """Return the rule or policy that drops the packet; "" if none certainly does."""
-    packets_hook = "input" if packet.is_in else "output"
+    packets_hook = "input" if packet.is_inbound else "output"
     for chains, hooks in tables:
         trace = _Trace(chains, packet)
         for name, hook in hooks.items():
@@ -258,11 +258,11 @@ def _is_in_networks(address: str, networks: list[IPv4Network]) -> bool:
 
 
 def _match_in_interface(name: str) -> Condition:
-    return lambda packet: packet.is_in and _is_interface_match(packet.interface, name)
+    return lambda packet: packet.is_inbound and _is_interface_match(packet.interface, name)
 
 
 def _match_out_interface(name: str) -> Condition:
-    return lambda packet: not packet.is_in and _is_interface_match(packet.interface, name)
+    return lambda packet: not packet.is_inbound and _is_interface_match(packet.interface, name)
 
 
 def _is_interface_match(interface: str, pattern: str) -> bool:
@@ -303,7 +303,7 @@ def _match_destination_type(text: str) -> Condition:
     types = text.lower().split(",")
 
     def is_of_type(packet: Packet) -> bool:
-        packet_type = "local" if packet.is_in else "unicast"
+        packet_type = "local" if packet.is_inbound else "unicast"
         return packet_type in types
 
     return is_of_type
@@ -343,7 +343,7 @@ def _parse_nftables(objects: Iterable[JsonObject]) -> Table:
     chains: ChainsByName = {}
     hooks: Hooks = {}
     for nft_object in objects:
-        attributes = nft_row(nft_object)
+        attributes = nft_chain_or_rule(nft_object)
         table = f"{attributes.get('family')} {attributes.get('table')}"
         if "chain" in nft_object:
             name = f"{table} {attributes['name']}"

@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from functools import partial
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline.describe_change import date
+from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.checks.engine_common import REQUIRES_ENGINE
-from nodeagent.diagnose.facts import Source, active_probes, workloads
-from nodeagent.diagnose.facts.active_probes import NO_TRIALS, Trials
+from nodeagent.diagnose.facts import FactSource, active_probes, workloads
+from nodeagent.diagnose.facts.active_probes import NO_RESULTS, ProbeResults
 from nodeagent.diagnose.facts.preconditions import CLOCK
-from nodeagent.diagnose.facts.workloads import Aside, Container
+from nodeagent.diagnose.facts.workloads import ContainerFacts, OutOfService
 from nodeagent.diagnose.findings import Facts, Finding, failure, note, post_startup_check, warning
 from nodeagent.steps.node.dns import ADDRESS
 
@@ -31,9 +31,9 @@ MAX_ERROR_LENGTH = 200
 IF_INTENDED = "if this is intended: nodeagent changes --record-baseline"
 
 
-def _failed_probes(facts: Facts, source: Source[Trials]) -> dict[str, str]:
+def _failed_probes(facts: Facts, source: FactSource[ProbeResults]) -> dict[str, str]:
     """Return the error of each probe that succeeded in the baseline and fails now, by its name."""
-    return facts.if_collected(source, NO_TRIALS)["failed"]
+    return facts.if_collected(source, NO_RESULTS)["failed"]
 
 
 def _check_names(facts: Facts) -> Iterator[Finding]:
@@ -41,7 +41,7 @@ def _check_names(facts: Facts) -> Iterator[Finding]:
     failed = _failed_probes(facts, active_probes.NAMES)
     for name, error in list(failed.items())[:1]:
         # The machine's own probes come first, so they have all succeeded.
-        if name.startswith(active_probes.IN_CONTAINER):
+        if name.startswith(active_probes.IN_CONTAINER_PREFIX):
             keywords = f"53 {ADDRESS} {paths.DAEMON_JSON}"
             yield warning(cause=f"{name} does not resolve any more: {error}", keywords=keywords)
             return
@@ -80,7 +80,8 @@ def _check_containers(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"no container starts, for containerd cannot run {program}: {error}",
             explains=("use.tasks",),
-            keywords=f"{active_probes.CONTAINERD} /usr/local/sbin/{program} /usr/sbin/{program}",
+            keywords=f"{active_probes.CONTAINERD_UNIT} "
+            f"/usr/local/sbin/{program} /usr/sbin/{program}",
         )
     now = facts[CLOCK]["now"]
     for container in facts.if_collected(workloads.CONTAINERS, []):
@@ -103,7 +104,7 @@ def _check_containers(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _container_problem(container: Container) -> str:
+def _container_problem(container: ContainerFacts) -> str:
     """Return what is wrong with a container that should run; "" for nothing."""
     state = container["state"]
     if state == "running":
@@ -124,7 +125,7 @@ def _container_problem(container: Container) -> str:
         return f"keeps exiting: {reason}"
     has_failed = container["exit_code"] and (is_a_server or container["policy"] != "no")
     if state == "exited" and (should_keep_running or (container["did_run"] and has_failed)):
-        return f"ended at {date(container['ended_at'])}, and does not run: {reason}"
+        return f"ended at {format_time(container['ended_at'])}, and does not run: {reason}"
     return ""
 
 
@@ -134,7 +135,7 @@ def _shorten_error(error: str) -> str:
     return text if len(text) <= MAX_ERROR_LENGTH else f"…{text[-MAX_ERROR_LENGTH:]}"
 
 
-def _container_fix(container: Container) -> str:
+def _container_fix(container: ContainerFacts) -> str:
     """Return the command that gets a container running, or shows why it does not."""
     name = shlex.quote(container["name"])
     if container["is_frozen"]:
@@ -144,7 +145,7 @@ def _container_fix(container: Container) -> str:
     return f"docker start {name}"
 
 
-def _port_conflict_evidence(container: Container) -> tuple[str, ...]:
+def _port_conflict_evidence(container: ContainerFacts) -> tuple[str, ...]:
     """Return how to find what holds a container's port, or a workaround for port 53."""
     taken = re.search(r":(\d+)\S* (bind: |failed: )?(address|port is) already", container["error"])
     if taken is None:
@@ -159,14 +160,14 @@ def _port_conflict_evidence(container: Container) -> tuple[str, ...]:
     )
 
 
-def _container_keywords(container: Container) -> str:
+def _container_keywords(container: ContainerFacts) -> str:
     """Return a container's ports, mount sources and log addresses, to match changes with."""
     return " ".join((*container["ports"], *container["mounts"].values(), *container["logs"][1:]))
 
 
 def _check_tasks(facts: Facts) -> Iterator[Finding]:
     """Report services that lack tasks, with the drained nodes that they may be waiting for."""
-    for shortfall in facts.if_collected(workloads.LACKS, []):
+    for shortfall in facts.if_collected(workloads.MISSING_TASKS, []):
         service = shortfall["service"]
         problem = f"runs {shortfall['count']} tasks"
         list_tasks = f"docker service ps --no-trunc {shlex.quote(service)}"
@@ -174,7 +175,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
             problem = "does not run on this node"
             list_tasks = f"# on a server: {list_tasks}"
         drained_nodes = [
-            each for each in facts.known(workloads.ASIDE) or () if each["kind"] == "node"
+            each for each in facts.known(workloads.OUT_OF_SERVICE) or () if each["kind"] == "node"
         ]
         awaited_nodes = drained_nodes if "not available" in shortfall["error"] else []
         node_findings = [_out_of_service_finding(node) for node in awaited_nodes]
@@ -194,7 +195,8 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
     """Report published ports that no longer answer, from this machine or from outside."""
     now = facts[CLOCK]["now"]
     running = {
-        active_probes.title(each): each for each in facts.if_collected(workloads.CONTAINERS, [])
+        active_probes.container_title(each): each
+        for each in facts.if_collected(workloads.CONTAINERS, [])
     }
     failed = _failed_probes(facts, active_probes.PORTS)
     for name, error in failed.items():
@@ -218,7 +220,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
 
 def _check_logs(facts: Facts) -> Iterator[Finding]:
     """Report log drivers whose endpoint does not answer, so that containers do not start."""
-    default_driver_error = facts.if_collected(workloads.DEFAULT_LOGS, "")
+    default_driver_error = facts.if_collected(workloads.DEFAULT_LOG_ERROR, "")
     if default_driver_error:
         yield failure(
             cause=f"no new container starts, for nobody takes its log: {default_driver_error}",
@@ -233,17 +235,18 @@ def _check_logs(facts: Facts) -> Iterator[Finding]:
 
 def _check_packages(facts: Facts) -> Iterator[Finding]:
     """Report that `apt-get update` fails, in the active probe or in the agent's last update."""
-    error = _failed_probes(facts, active_probes.PACKAGE_SOURCES).get(active_probes.APT)
+    error = _failed_probes(facts, active_probes.PACKAGE_SOURCES).get(active_probes.APT_PROBE)
     works_again = (
-        active_probes.APT in facts.if_collected(active_probes.PACKAGE_SOURCES, NO_TRIALS)["worked"]
+        active_probes.APT_PROBE
+        in facts.if_collected(active_probes.PACKAGE_SOURCES, NO_RESULTS)["worked"]
     )
     if not error and not works_again:
-        error = facts.if_collected(workloads.UPDATES, "")
+        error = facts.if_collected(workloads.UPDATE_ERROR, "")
     if error:
         yield warning(
             cause=f"this machine gets no updates: {error}"[:200],
-            evidence=(f"{active_probes.APT}: {error}",) if len(error) > 170 else (),
-            fix=(active_probes.APT,),
+            evidence=(f"{active_probes.APT_PROBE}: {error}",) if len(error) > 170 else (),
+            fix=(active_probes.APT_PROBE,),
             keywords="443" if "https" in error else "80",
         )
 
@@ -253,7 +256,7 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
 
     That is a warning until the owner has accepted it into the baseline, and a note from then on.
     """
-    for entry in facts.if_collected(workloads.ASIDE, []):
+    for entry in facts.if_collected(workloads.OUT_OF_SERVICE, []):
         yield _out_of_service_finding(entry)
     now = facts[CLOCK]["now"]
     for container in facts.if_collected(workloads.CONTAINERS, []):
@@ -270,15 +273,16 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
                 partial(warning, evidence=(IF_INTENDED,)) if container["did_run"] else note
             )
             yield make_finding(
-                cause=f"container {name} was stopped by hand at {date(container['ended_at'])}",
+                cause=f"container {name} was stopped by hand "
+                f"at {format_time(container['ended_at'])}",
                 fix=(f"docker start {shlex.quote(name)}",),
                 is_transient=now - container["ended_at"] < JUST_EXITED_S,
             )
 
 
-def _out_of_service_finding(entry: Aside) -> Finding:
+def _out_of_service_finding(entry: OutOfService) -> Finding:
     """Return the finding for a drained node, a service scaled to 0, or maintenance in Consul."""
-    name, how, since = entry["name"], entry["how"], date(entry["since"])
+    name, how, since = entry["name"], entry["how"], format_time(entry["since"])
     make_finding = partial(warning, evidence=(IF_INTENDED,)) if entry["is_new"] else note
     if entry["kind"] == "node":
         state = "drained" if how == "drain" else "paused"

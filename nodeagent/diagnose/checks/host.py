@@ -20,19 +20,19 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.diagnose.checks.engine_common import running_info
 from nodeagent.diagnose.facts.host import (
-    DELETED,
+    DELETED_FILES,
     DISKS,
     KERNEL,
-    MACHINE,
+    KERNEL_SETTINGS,
+    MACHINE_NAMES,
     MEMORY,
-    SETTINGS,
     TIME_BOUNDS,
     DeletedFile,
     FileSystem,
-    Kill,
     Memory,
+    OomKill,
 )
-from nodeagent.diagnose.facts.network import CARDS, LISTENERS, PEERS
+from nodeagent.diagnose.facts.network import INTERFACES, LISTENERS, PEERS
 from nodeagent.diagnose.findings import (
     Check,
     Facts,
@@ -43,9 +43,9 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import MAX_CAUSE_LENGTH, find_step, step_findings
-from nodeagent.machine.model import short_name
+from nodeagent.machine.model import short_hostname
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
-from nodeagent.steps.node.identity import NODE_NAME, Record
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN, IdentityRecord
 
 GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
@@ -154,7 +154,7 @@ def _check_space(facts: Facts) -> Iterator[Finding]:
 def _big_deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
     """Return the biggest deleted file on the disk of this size, if it alone keeps the disk full."""
     min_bytes = min(disk_bytes / 20, GIB / 2)
-    files = [file for file in facts.known(DELETED) or () if file["disk_bytes"] == disk_bytes]
+    files = [file for file in facts.known(DELETED_FILES) or () if file["disk_bytes"] == disk_bytes]
     big_files = [file for file in files if file["size_bytes"] >= min_bytes]
     return max(big_files, key=lambda file: (file["size_bytes"], file["is_log"]), default=None)
 
@@ -238,7 +238,7 @@ def _check_memory(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _oom_kill_finding(facts: Facts, kill: Kill, now: float) -> Finding | None:
+def _oom_kill_finding(facts: Facts, kill: OomKill, now: float) -> Finding | None:
     """Return the finding for an OOM kill; None if it no longer matters.
 
     A unit that is still down is a failure. One that is back, or a program of no unit, is a warning
@@ -382,26 +382,26 @@ def is_copied_disk(facts: Facts, instance: str) -> bool:
     missing; a disk then counts as a copy unless it is shown to be this machine's own.
     """
     recorded = _identity_record(facts["identity"])
-    cards = facts.known(CARDS)
+    cards = facts.known(INTERFACES)
     kernel = facts.known(KERNEL)
     peers = facts.known(PEERS)
     this_machine = replace(
-        _identity_record(facts.known(MACHINE) or {}),
+        _identity_record(facts.known(MACHINE_NAMES) or {}),
         instance=instance,
-        hostname=short_name(str(facts.get("host.name", ""))),
+        hostname=short_hostname(str(facts.get("host.name", ""))),
         address=cards["address"] if cards else "",
     )
     is_container = kernel is not None and kernel["is_container"]
     answers = peers["asked"].get(recorded.address, {}) if peers else {}  # by port
     is_original_alive = answers.get(str(paths.CONSUL_GOSSIP_PORT)) == "connected"
-    return not recorded.is_of(
+    return not recorded.is_same_machine(
         this_machine, in_container=is_container, is_original_alive=is_original_alive
     )
 
 
-def _identity_record(values: Mapping[str, Any]) -> Record:
+def _identity_record(values: Mapping[str, Any]) -> IdentityRecord:
     """Return an identity record with only the fields that distinguish machines."""
-    return Record(
+    return IdentityRecord(
         cluster="",
         machine_id=str(values.get("machine_id", "")),
         address=str(values.get("address", "")),
@@ -418,7 +418,7 @@ def _check_machine_id(facts: Facts) -> Iterator[Finding]:
     machine. A copy that has its original's machine-id and product UUID is found by the check
     ci.instance.
     """
-    current = facts[MACHINE]
+    current = facts[MACHINE_NAMES]
     recorded = _identity_record(facts["identity"])
     machine_id = current["machine_id"]
     if machine_id in ("", "uninitialized"):
@@ -471,9 +471,9 @@ def _check_hostname(facts: Facts) -> Iterator[Finding]:
     """
     hostname = str(facts["host.name"])
     node_name = str(facts["identity"].get("hostname", ""))
-    name = short_name(hostname)
-    next_name = short_name(facts[MACHINE]["hostname"])
-    if not re.fullmatch(NODE_NAME, name) or name == "localhost":
+    name = short_hostname(hostname)
+    next_name = short_hostname(facts[MACHINE_NAMES]["hostname"])
+    if not re.fullmatch(NODE_NAME_PATTERN, name) or name == "localhost":
         yield failure(
             cause=f"the host name {hostname!r} cannot name a node in a cluster",
             evidence=(f"hostname: {hostname}",),
@@ -586,7 +586,7 @@ def _check_sysctls(facts: Facts) -> Iterator[Finding]:
     A table is a warning from 90 % and a failure from 98 %: then connections, files or threads are
     refused to programs that have nothing to do with each other.
     """
-    settings = facts[SETTINGS]
+    settings = facts[KERNEL_SETTINGS]
     for used_name, limit_name, content, setting in KERNEL_TABLES:
         used = settings.get(used_name, 0)
         limit = settings.get(limit_name, 0)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.network import PEERS, RESOLVER, Resolver
+from nodeagent.diagnose.facts.network import PEERS, RESOLVER, ResolverFacts
 from nodeagent.diagnose.findings import Facts, Finding, Severity, failure, post_startup_check
 from nodeagent.diagnose.step_findings import step_findings
 from nodeagent.steps.node.dns import RESOLV_CONF
@@ -33,7 +33,7 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
         yield from step_findings(facts, "dns", CONSUL_DNS_FILES, ("eng.dns", "consul.dns"))
 
 
-def _no_server_finding(dns: Resolver) -> Finding:
+def _no_server_finding(dns: ResolverFacts) -> Finding:
     """Return the failure for a resolv.conf without a server, with which no name resolves."""
     if dns["has_file"]:
         problem = "names no server"

@@ -64,7 +64,7 @@ ENGINE_PATTERNS: tuple[LogPattern, ...] = (
 )
 # Crashes and fatal errors of any kind.
 FATAL_PATTERNS: tuple[LogPattern, ...] = (
-    *((pattern, "it crashed: {0}") for pattern in dockerd_flags.CRASHES),
+    *((pattern, "it crashed: {0}") for pattern in dockerd_flags.CRASH_PATTERNS),
     (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
     (r"^containerd: (.*)", "{0}"),
 )

@@ -19,25 +19,25 @@ from nodeagent.diagnose.checks.engine_common import Commands, daemon_json_option
 from nodeagent.diagnose.checks.firewall_trace import (
     Packet,
     Tables,
-    dropped,
+    find_dropping_rule,
     iptables_program_for,
-    parsed,
+    parse_firewall,
 )
 from nodeagent.diagnose.checks.host import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.facts.engine_config import OPTIONS_FILE, options_in
 from nodeagent.diagnose.facts.network import (
     BRIDGE_NAMES,
-    CARDS,
     FIREWALL,
+    INTERFACES,
     LISTENERS,
     PEERS,
     RESOLVER,
     ROUTES,
-    Card,
     Firewall,
-    Listener,
+    InterfaceFacts,
+    PortListener,
     Route,
-    addresses_of,
+    interface_addresses,
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.spec.engine_options import DRIVER_MTU
@@ -86,7 +86,7 @@ DroppedPackets = dict[str, tuple[Packet, str]]
 
 def _own_address(facts: Facts) -> str:
     """Return the cluster address: the one that the spec selects now, else the recorded one."""
-    return facts[CARDS]["address"] or _recorded_address(facts)
+    return facts[INTERFACES]["address"] or _recorded_address(facts)
 
 
 def _recorded_address(facts: Facts) -> str:
@@ -94,10 +94,10 @@ def _recorded_address(facts: Facts) -> str:
     return str(facts["identity"].get("address", ""))
 
 
-def _cluster_interface(facts: Facts) -> tuple[str, Card | None]:
+def _cluster_interface(facts: Facts) -> tuple[str, InterfaceFacts | None]:
     """Return the name and facts of the interface with the cluster address, or ("", None)."""
     own_address = _own_address(facts)
-    for name, interface in facts[CARDS]["cards"].items():
+    for name, interface in facts[INTERFACES]["cards"].items():
         if own_address in map(_without_prefix, interface["addresses"]):
             return name, interface
     return "", None
@@ -110,7 +110,7 @@ def _without_prefix(address: str) -> str:
 
 def _check_address(facts: Facts) -> Iterator[Finding]:
     """Find a cluster address that is gone, ambiguous in the spec, on a dead interface, or new."""
-    problem = facts[CARDS]["problem"]  # why the spec's `address` selects no address here
+    problem = facts[INTERFACES]["problem"]  # why the spec's `address` selects no address here
     recorded = _recorded_address(facts)
     own_name, own_interface = _cluster_interface(facts)
     explains = (*BROKEN_WITHOUT_CLUSTER, "unit.consul", "ag.*", "host.net.*", "host.dns")
@@ -149,11 +149,11 @@ def _lost_address_finding(facts: Facts, explains: tuple[str, ...]) -> Finding | 
 
     Return None if the node has no recorded address and no faulty interface explains the problem.
     """
-    problem = facts[CARDS]["problem"]
+    problem = facts[INTERFACES]["problem"]
     recorded = _recorded_address(facts)
     interfaces = {
         name: interface
-        for name, interface in facts[CARDS]["cards"].items()
+        for name, interface in facts[INTERFACES]["cards"].items()
         if _is_external_interface(name)
     }
     down = [name for name in interfaces if interfaces[name]["state"] == "down"]
@@ -393,7 +393,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
     yield from _check_exposed_ports(facts)
 
 
-def _is_port_conflict(listener: Listener, programs: Programs, own_address: str) -> bool:
+def _is_port_conflict(listener: PortListener, programs: Programs, own_address: str) -> bool:
     """Whether another program holds the port at an address where one of `programs` needs it."""
     needed_addresses = [own_address, "127.0.0.1"]
     if listener["port"] == 53:
@@ -416,7 +416,7 @@ def _needed_ports(facts: Facts) -> dict[int, Programs]:
     return programs_by_port
 
 
-def _is_our_listener(listener: Listener, programs: Programs) -> bool:
+def _is_our_listener(listener: PortListener, programs: Programs) -> bool:
     """Whether the listener is one of these programs; for Consul, the one that the agent runs."""
     if not listener["program"].startswith(programs):
         return False
@@ -426,7 +426,7 @@ def _is_our_listener(listener: Listener, programs: Programs) -> bool:
     return listener["unit"] in our_units
 
 
-def _free_port_command(listener: Listener, programs: Programs) -> str:
+def _free_port_command(listener: PortListener, programs: Programs) -> str:
     """Return the command that frees a port for `programs`, or names the container to be stopped.
 
     Most daemons retry their port by themselves. An Engine that cannot listen for its Swarm keeps
@@ -450,7 +450,9 @@ def _free_port_command(listener: Listener, programs: Programs) -> str:
 
 def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
     """Find a public port that gives the cluster away: Consul's HTTP, or an Engine without TLS."""
-    public_addresses = [each for each in addresses_of(facts[CARDS]) if IPv4Address(each).is_global]
+    public_addresses = [
+        each for each in interface_addresses(facts[INTERFACES]) if IPv4Address(each).is_global
+    ]
     for listener in facts[LISTENERS]:
         port = listener["port"]
         address = listener["address"]
@@ -512,8 +514,10 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
         for protocol, port in _inbound_ports(facts):
             packets_in.append(Packet(protocol, port, peer, own_address, interface))
         for protocol, port in OUTBOUND_PORTS:
-            packets_out.append(Packet(protocol, port, own_address, peer, interface, is_in=False))
-    tables = parsed(firewall)
+            packets_out.append(
+                Packet(protocol, port, own_address, peer, interface, is_inbound=False)
+            )
+    tables = parse_firewall(firewall)
     make_finding = partial(
         Finding,
         severity="fail" if known_peers else "info",
@@ -543,7 +547,7 @@ def _dropped_packets(tables: Tables, packets: Iterable[Packet]) -> DroppedPacket
     """Return one packet for each port; of several machines' the last."""
     dropped_packets: DroppedPackets = {}
     for packet in packets:
-        rule = dropped(tables, packet)
+        rule = find_dropping_rule(tables, packet)
         if rule:
             port = f"{packet.protocol} {packet.port}"
             dropped_packets[port] = (packet, rule)
@@ -560,7 +564,7 @@ def _dropping_rules(dropped_packets: DroppedPackets) -> tuple[str, ...]:
 def _cluster_network(facts: Facts, interface: str) -> IPv4Network:
     """Return the network of the cluster address, which is on this interface."""
     own_address = _own_address(facts)
-    for address in facts[CARDS]["cards"][interface]["addresses"]:
+    for address in facts[INTERFACES]["cards"][interface]["addresses"]:
         has_network = not address.endswith("/32")
         if has_network and _without_prefix(address) == own_address:
             return _parse_network(address)
@@ -570,7 +574,7 @@ def _cluster_network(facts: Facts, interface: str) -> IPv4Network:
 
 def _check_container_dns(facts: Facts, tables: Tables) -> Iterator[Finding]:
     """Find a firewall that drops containers' DNS queries to this machine as external traffic."""
-    bridge = facts[CARDS]["cards"].get("docker0")
+    bridge = facts[INTERFACES]["cards"].get("docker0")
     if not bridge or not bridge["addresses"]:
         return
     network = _parse_network(bridge["addresses"][0])
@@ -578,7 +582,7 @@ def _check_container_dns(facts: Facts, tables: Tables) -> Iterator[Finding]:
         return  # it has no address for a container
     container = str(network[-2])  # the last address that one can have
     query = Packet("udp", 53, container, dns.ADDRESS, "docker0")
-    rule = dropped(tables, query)
+    rule = find_dropping_rule(tables, query)
     engine_options = options_in(facts.known(OPTIONS_FILE))
     if not rule or dns.ADDRESS not in engine_options.get("dns", ()):
         return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.diagnose.facts.packages import NOTHING, PACKAGES, Packages
+from nodeagent.diagnose.facts.packages import NO_PROBLEMS, PACKAGES, Packages
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, warning
 
 # The checks that a missing program can break.
@@ -13,7 +13,7 @@ BROKEN_WITHOUT_PROGRAM = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status",
 
 def _check_packages(facts: Facts) -> Iterator[Finding]:
     """Find missing files of packages, even if nothing has failed yet, and unfinished installs."""
-    packages: Packages = facts.if_collected(PACKAGES.name, NOTHING)
+    packages: Packages = facts.if_collected(PACKAGES.name, NO_PROBLEMS)
     for package, files in packages["missing"].items():
         yield failure(
             cause=f"{files[0]} is not there: it belongs to the package {package}",

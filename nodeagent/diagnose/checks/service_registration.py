@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from nodeagent.diagnose.checks.consul_cluster import REQUIRES_LEADER
 from nodeagent.diagnose.checks.consul_common import evidence_lines, shorten
-from nodeagent.diagnose.facts.consul_cluster import CONSUL_LED
-from nodeagent.diagnose.facts.service_registration import OFFERS
+from nodeagent.diagnose.facts.consul_cluster import CONSUL_QUORUM
+from nodeagent.diagnose.facts.service_registration import EXPECTED_SERVICES
 from nodeagent.diagnose.findings import Facts, Finding, post_startup_check, warning
 from nodeagent.diagnose.step_findings import wake_agent_command
 from nodeagent.machine.model import CONTAINER_ID_PREFIX
@@ -20,7 +20,7 @@ def _check_registrations(facts: Facts) -> Iterator[Finding]:
 
     Clients cannot find a missing service, and get a dead port for a stale one.
     """
-    local = facts.known(OFFERS) or {}
+    local = facts.known(EXPECTED_SERVICES) or {}
     complaints = local.get("complaints")
     if complaints:  # otherwise the owner would search in vain for the service or its check
         cause, _, reason = complaints[0].partition(": ")
@@ -29,7 +29,7 @@ def _check_registrations(facts: Facts) -> Iterator[Finding]:
             evidence=evidence_lines(reason, *complaints[1:]),
             is_persistent=True,
         )
-    leader_facts = facts.known(CONSUL_LED) or {}
+    leader_facts = facts.known(CONSUL_QUORUM) or {}
     registered = leader_facts.get("containers")
     if registered is None or not local or local["unchanged_s"] < REGISTRATION_S:
         return

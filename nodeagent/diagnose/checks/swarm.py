@@ -23,7 +23,7 @@ from nodeagent.diagnose.checks.network import (
     check_mtu,
     create_overlay_command,
 )
-from nodeagent.diagnose.facts.network import CARDS, addresses_of
+from nodeagent.diagnose.facts.network import INTERFACES, interface_addresses
 from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
     SWARM_CONTAINERS,
@@ -47,8 +47,8 @@ from nodeagent.diagnose.step_findings import find_step, step_finding
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import JsonObject
 from nodeagent.steps.classic import membership
-from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER
-from nodeagent.steps.records.drain_records import ASKED, LEAVE
+from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
+from nodeagent.steps.records.drain_records import LEAVE, MANUAL
 from nodeagent.steps.swarm import swarm_nodes
 
 DAY_S = 86_400.0
@@ -130,7 +130,7 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
     """Find that the Swarm knows this node at an address which the machine no longer has."""
     files = facts[SWARM_FILES]
     address = files.get("address")
-    own_addresses = set(addresses_of(facts[CARDS]))
+    own_addresses = set(interface_addresses(facts[INTERFACES]))
     if not _is_native(facts) or not address or not own_addresses:
         return
     if address not in own_addresses:
@@ -267,7 +267,7 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
     for node in nodes:
         is_drained_or_paused = node["id"] == own_id and node["availability"] != "active"
         held_for = node.get("held_for", "")
-        if is_drained_or_paused and not is_being_updated and held_for in ("", ASKED, LEAVE):
+        if is_drained_or_paused and not is_being_updated and held_for in ("", MANUAL, LEAVE):
             fix = f"docker node update --availability active {shlex.quote(own_id)}"
             yield warning(
                 cause=f"this node takes no new tasks: its availability is {node['availability']}",
@@ -422,13 +422,13 @@ def _check_registration(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(f"{SYSTEM_DOCKER} restart {membership.JOIN}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {membership.JOIN_CONTAINER}",),
         )
     if not record.get("primary"):
         yield failure(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
-            fix=(f"{SYSTEM_DOCKER} restart {membership.MANAGER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {membership.MANAGER_CONTAINER}",),
         )
 
 

@@ -23,7 +23,7 @@ from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS, UN
 from nodeagent.diagnose.facts.units import AGENT, PROCESS_STATES, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.diagnose.step_findings import MAX_CAUSE_LENGTH, wake_agent_command
-from nodeagent.steps.node.service_prerequisites import unmask
+from nodeagent.steps.node.service_prerequisites import unmask_command
 
 MAX_RESTARTS = 3
 SYSTEMD_EXIT_STATUSES = range(200, 246)  # when it cannot execute a program: systemd.exec(5)
@@ -65,7 +65,10 @@ def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
         return failure(
             cause=f"{unit} is masked: it cannot start",
             evidence=(state,),
-            fix=(unmask(unit, properties.get("UnitFileState", "")), f"systemctl start {unit}"),
+            fix=(
+                unmask_command(unit, properties.get("UnitFileState", "")),
+                f"systemctl start {unit}",
+            ),
             is_persistent=True,
         )
     if load != "loaded":

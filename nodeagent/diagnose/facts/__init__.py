@@ -26,7 +26,7 @@ from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.spec.address import kept_address
+from nodeagent.spec.address import pinned_address
 from nodeagent.spec.metadata import from_cache
 from nodeagent.spec.spec import Spec, load
 
@@ -109,7 +109,7 @@ class Context:
         self._lock = threading.Lock()
         self._once: dict[object, tuple[threading.Lock, list[Any]]] = {}
 
-    def once(self, read: Callable[[Context], Value]) -> Value:
+    def cached(self, read: Callable[[Context], Value]) -> Value:
         """Return `read(self)`, which is called only once; other threads wait for its result."""
         lock, values = self._once.setdefault(read, (threading.Lock(), []))
         with lock:
@@ -118,25 +118,25 @@ class Context:
         value: Value = values[0]
         return value
 
-    def text(self, path: object) -> str:
+    def read_text(self, path: object) -> str:
         """Return a file's content; "" if it does not exist."""
         return self.probes.read(str(path)) or ""
 
     def certificates(self, path: object) -> list[JsonObject]:
         """Return the certificates in a file; [] if unreadable, which is reported elsewhere."""
         with contextlib.suppress(HostError):
-            pem = self.text(path)
+            pem = self.read_text(path)
             return self.probes.certificates(pem) if pem else []
         return []
 
-    def has(self, path: object) -> bool:
+    def exists(self, path: object) -> bool:
         """Whether there is a file or directory at this path."""
         return self.probes.stat(str(path)) is not None
 
     @property
     def mode(self) -> str:
         """Which Swarm this node is in: native | classic; "" for none yet."""
-        return self.text(paths.SWARM_MODE).strip()
+        return self.read_text(paths.SWARM_MODE).strip()
 
     @property
     def addresses(self) -> tuple[Interface, ...]:
@@ -157,8 +157,8 @@ class Context:
         spec = from_cache(spec, metadata)
         is_in_engine = (
             self.mode == "classic"
-            or self.has(paths.SYSTEM_ENGINE_AT_BOOT)
-            or self.has(paths.CONSUL_IN_ENGINE)
+            or self.exists(paths.SYSTEM_ENGINE_AT_BOOT)
+            or self.exists(paths.CONSUL_IN_ENGINE)
         )
         return spec if is_in_engine else spec.with_consul_under_systemd()
 
@@ -170,11 +170,11 @@ class Context:
         """
         try:
             spec = self.load_spec()
-            address = kept_address(
+            address = pinned_address(
                 spec.address,
                 self.addresses,
                 self.probes.read(str(paths.IDENTITY)),
-                is_member=self.has(paths.SWARM_MODE),
+                is_member=self.exists(paths.SWARM_MODE),
             )
             return replace(spec, address=address)
         except (NodeagentError, OSError):
@@ -241,7 +241,7 @@ def retry_on_timeout(probe: Callable[..., str], *arguments: Any) -> str:
     return result
 
 
-def as_json(text: str | None) -> Any:
+def parse_json_or_none(text: str | None) -> Any:
     """Return the JSON value in a text; None if the text is not JSON."""
     try:
         return json_text.parse(text or "")
@@ -249,9 +249,9 @@ def as_json(text: str | None) -> Any:
         return None
 
 
-def as_object(text: str | None) -> JsonObject:
+def parse_json_object(text: str | None) -> JsonObject:
     """Return the JSON object in a text; {} if the text is anything else."""
-    value = as_json(text)
+    value = parse_json_or_none(text)
     return value if isinstance(value, dict) else {}
 
 
@@ -266,7 +266,7 @@ def since_boot_s(unit: Mapping[str, str], event: str) -> float:
 
 
 @dataclass(frozen=True)
-class Source(Fact[Value]):
+class FactSource(Fact[Value]):
     """A named source of facts. `read` returns plain JSON, or raises HostError with the reason."""
 
     read: Callable[[Context], Value]
@@ -274,7 +274,7 @@ class Source(Fact[Value]):
 
 
 def collect(
-    sources: Sequence[Source[Any]],
+    sources: Sequence[FactSource[Any]],
     context: Context,
     is_enough: Callable[[Facts], bool] = lambda _: True,
 ) -> Facts:
@@ -311,7 +311,7 @@ def collect(
                 facts.sources[name] = value
                 del facts.unknown[name]
 
-    timeout_factor = context.probes.patience
+    timeout_factor = context.probes.timeout_factor
     wait_for(set(pending), DEEP_TIMEOUT_S if context.is_deep else TOTAL_TIMEOUT_S * timeout_factor)
     slow = {source.name for source in sources if source.is_slow}
     if pending & slow and not context.is_deep and not is_enough(facts):
@@ -338,7 +338,7 @@ def map_concurrently(
     return dict(results)
 
 
-def _read_source(source: Source[Any], context: Context, readings: queue.Queue[Reading]) -> None:
+def _read_source(source: FactSource[Any], context: Context, readings: queue.Queue[Reading]) -> None:
     """Read one source, and put its value or its error into `readings`."""
     value = None
     problem = ""

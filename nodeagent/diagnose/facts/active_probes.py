@@ -22,30 +22,30 @@ from nodeagent import paths
 from nodeagent.diagnose.baseline import capture_host
 from nodeagent.diagnose.facts import (
     Context,
-    Source,
+    FactSource,
     apt,
-    as_object,
     map_concurrently,
+    parse_json_object,
     published_ports,
 )
 from nodeagent.diagnose.facts.baseline_diff import capture_context, find_baseline
-from nodeagent.diagnose.facts.engine_config import decoded, options_in
+from nodeagent.diagnose.facts.engine_config import options_in, parse_daemon_json
 from nodeagent.diagnose.facts.workloads import read_containers
 from nodeagent.errors import HostError
-from nodeagent.machine.consul_api import dns_place
-from nodeagent.machine.probe_protocol import Place
+from nodeagent.machine.consul_api import dns_endpoint
+from nodeagent.machine.probe_protocol import WriteTarget
 from nodeagent.machine.stored_containers import StoredContainer
 from nodeagent.spec.address import NoAddress, cluster_address
-from nodeagent.steps.node.resolv_conf import servers_in
+from nodeagent.steps.node.resolv_conf import parse_nameservers
 
 MAX_PROBES = 100  # of one kind
 PROBE_TIMEOUT_S = 4.0
 CONNECT_TIMEOUTS_S = (0.4, 1.6)  # the second attempt allows for a lost packet
-APT = "apt-get update"
+APT_PROBE = "apt-get update"
 ANY_NAME = "any name below "  # a random name is in no cache; "no such name" is an answer
 NO_SUCH_NAME = ("Name or service not known", "No address associated with hostname")
 DOCKER_HUB = "registry-1.docker.io"
-CONTAINERD = "containerd.service"
+CONTAINERD_UNIT = "containerd.service"
 SHIM = "containerd-shim-runc-v2"
 NOBODY = 65534
 DIRECTORIES = ("/", "/tmp", "/var", "/var/log", str(paths.STATE))
@@ -53,7 +53,7 @@ ENGINE_DIRECTORIES = ("containers", "image", "network", "overlay2", "swarm", "tm
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
 _FSTAB_MOUNT_POINT = re.compile(r"(?m)^\s*[^#\s]\S*\s+(/\S*)\s(?!.*noauto)")
 _PASSWD_ENTRY = re.compile(r"(?m)^([^:]+):[^:]*:(\d+):(\d+):")  # passwd(5)
-IN_CONTAINER = "in "  # the prefix of DNS probes that run in a container's network
+IN_CONTAINER_PREFIX = "in "  # the prefix of DNS probes that run in a container's network
 MAX_NETWORKS = 3  # in each of which one container looks up a name
 # $1 is a container's resolv.conf, $2 its process, $3 the name.
 _RESOLVE_IN_CONTAINER_SCRIPT = """
@@ -62,21 +62,21 @@ RES_OPTIONS='timeout:1 attempts:3' exec nsenter --target "$2" --net getent -s dn
 """
 
 
-class Trials(TypedDict):
+class ProbeResults(TypedDict):
     """The results of the probes of one kind, by name."""
 
     worked: list[str]
     failed: dict[str, str]  # the error text of each probe that was expected to pass
 
 
-NO_TRIALS: Trials = {"worked": [], "failed": {}}
+NO_RESULTS: ProbeResults = {"worked": [], "failed": {}}
 
 
 def _run_due_probes(
     context: Context, names: Iterable[str], run_all: Callable[[list[str]], Mapping[str, str]]
-) -> Trials:
+) -> ProbeResults:
     """Run those of the named probes that are due; `run_all` returns an error or "" for each."""
-    expected = context.once(find_baseline).passed_probes
+    expected = context.cached(find_baseline).passed_probes
     due = [name for name in names if context.comparison.runs_all_probes or name in expected]
     errors = run_all(due[:MAX_PROBES]) if due else {}
     return {
@@ -94,14 +94,14 @@ def _needed_hosts(context: Context) -> set[str]:
     hosts = {DOCKER_HUB}
     for pattern in (*SOURCE_LISTS, str(paths.DAEMON_JSON)):
         for path in context.probes.glob(pattern):
-            text = re.sub(r"(?m)^\s*#.*", "", context.text(path))
+            text = re.sub(r"(?m)^\s*#.*", "", context.read_text(path))
             hosts.update(re.findall(r"://(?:[^/@\s]*@)?([\w.-]+\.[a-z][\w-]*)\b", text))
-    for container in context.once(read_containers):
+    for container in context.cached(read_containers):
         hosts.update(re.findall(r"^([\w.-]+\.[a-z][\w-]*)(?::\d+)?/", container["image"]))
     return hosts
 
 
-def _probe_names(context: Context) -> Trials:
+def _probe_names(context: Context) -> ProbeResults:
     """Resolve the needed host names, random names below them, and one name as containers do."""
     hosts = _needed_hosts(context)
     names = sorted(hosts) + [f"{ANY_NAME}{host}" for host in sorted(hosts)[:3]]
@@ -126,7 +126,7 @@ def _probe_names(context: Context) -> Trials:
         return resolver_error
 
     def run_all(due: list[str]) -> dict[str, str]:
-        limit_s = PROBE_TIMEOUT_S * context.probes.patience
+        limit_s = PROBE_TIMEOUT_S * context.probes.timeout_factor
         errors = map_concurrently(resolve, due, limit_s)
         late = [name for name in due if name not in errors]
         if consul_name in late and not _consul_resolves(context, consul_name):
@@ -140,11 +140,12 @@ def _probe_names(context: Context) -> Trials:
 def _one_container_per_network(context: Context, host: str) -> dict[str, StoredContainer]:
     """Return one container per network, by probe name; prefer those that passed in the baseline."""
     candidates = {
-        f"{IN_CONTAINER}{title(each)}, {host}": each for each in _running_containers(context)
+        f"{IN_CONTAINER_PREFIX}{container_title(each)}, {host}": each
+        for each in _running_containers(context)
     }
     by_networks: dict[str, str] = {}
     for name in sorted(
-        candidates, key=lambda name: (name not in context.once(find_baseline).passed_probes, name)
+        candidates, key=lambda name: (name not in context.cached(find_baseline).passed_probes, name)
     ):
         networks = " ".join(candidates[name]["networks"])
         if networks not in ("", "host", "none"):
@@ -154,42 +155,41 @@ def _one_container_per_network(context: Context, host: str) -> dict[str, StoredC
 
 def _resolve_in_container(context: Context, container: StoredContainer, host: str) -> str:
     """Resolve a name with a container's network and resolv.conf; return the error, or ""."""
-    file = f"{context.once(capture_context).data_root}/containers/{container['id']}/resolv.conf"
+    file = f"{context.cached(capture_context).data_root}/containers/{container['id']}/resolv.conf"
     script = ("sh", "-c", _RESOLVE_IN_CONTAINER_SCRIPT, "sh", file, str(container["pid"]), host)
     try:
         context.probes.run("unshare", "--mount", *script, timeout_s=PROBE_TIMEOUT_S)
     except HostError:
         with contextlib.suppress(HostError):
-            if context.text(f"/proc/{container['pid']}/cmdline"):  # or it has exited meanwhile
-                return (
-                    f"no address from {', '.join(servers_in(context.text(file))) or 'any server'}"
-                )
+            if context.read_text(f"/proc/{container['pid']}/cmdline"):  # or it has exited meanwhile
+                servers = parse_nameservers(context.read_text(file))
+                return f"no address from {', '.join(servers) or 'any server'}"
     return ""
 
 
 def _consul_resolves(context: Context, name: str) -> bool:
-    address, port = dns_place(as_object(context.text(paths.CONSUL_CONFIG)))
-    return context.probes.ask_dns(address, port, name, "A")[:1].isdecimal()
+    address, port = dns_endpoint(parse_json_object(context.read_text(paths.CONSUL_CONFIG)))
+    return context.probes.query_dns(address, port, name, "A")[:1].isdecimal()
 
 
 def _running_containers(context: Context) -> list[StoredContainer]:
     """Return the running containers, except tasks that the Swarm is stopping."""
     return [
         container
-        for container in context.once(read_containers)
+        for container in context.cached(read_containers)
         if container["state"] == "running"
         and not (container["service"] and container["is_told_to_stop"])
     ]
 
 
-def title(container: StoredContainer) -> str:
+def container_title(container: StoredContainer) -> str:
     """Return a container's name in probes; all tasks of a service have the same one."""
     if container["service"]:
         return f"service {container['service']}"
     return f"container {container['name']}"
 
 
-def _probe_connections(context: Context, endpoints: Mapping[str, tuple[str, int]]) -> Trials:
+def _probe_connections(context: Context, endpoints: Mapping[str, tuple[str, int]]) -> ProbeResults:
     """Connect to each address and port in `endpoints`, whose keys are the probes' names."""
 
     def connect(name: str) -> str:
@@ -210,25 +210,27 @@ def _own_address(context: Context) -> str:
     return "127.0.0.1"
 
 
-def _probe_published_ports(context: Context) -> Trials:
+def _probe_published_ports(context: Context) -> ProbeResults:
     """Connect to each TCP port that a container publishes, from this machine."""
     endpoints = {}
     for container in _running_containers(context):
         for published in container["ports"]:
             address, port, protocol = re.split("[:/]", published)
             if protocol == "tcp":
-                name = f"port {port} of {title(container)}"
+                name = f"port {port} of {container_title(container)}"
                 endpoints[name] = (address or _own_address(context), int(port))
     return _probe_connections(context, endpoints)
 
 
-def _probe_from_outside(context: Context) -> Trials:
+def _probe_from_outside(context: Context) -> ProbeResults:
     """Probe published ports as another machine would, and the containers' route to that machine."""
     titles: dict[str, str] = {}
     for container in _running_containers(context):
-        titles |= {re.split("[:/]", port)[1]: title(container) for port in container["ports"]}
-    if not context.comparison.runs_all_probes and not context.once(find_baseline).passed_probes:
-        return NO_TRIALS
+        titles |= {
+            re.split("[:/]", port)[1]: container_title(container) for port in container["ports"]
+        }
+    if not context.comparison.runs_all_probes and not context.cached(find_baseline).passed_probes:
+        return NO_RESULTS
     address = _own_address(context)
     routes = published_ports.routes_to_probe(context, address, titles)
 
@@ -238,29 +240,29 @@ def _probe_from_outside(context: Context) -> Trials:
     return _run_due_probes(context, routes, run_all)
 
 
-def _probe_log_listeners(context: Context) -> Trials:
+def _probe_log_listeners(context: Context) -> ProbeResults:
     """Connect to the log drivers' endpoints: a container cannot restart while its own is down."""
     endpoints = {}
     for container in _running_containers(context):
         driver, *addresses = container["logs"]
         for host, port in re.findall(r"^(.+):(\d+)$", "".join(addresses)):
-            endpoints[f"{driver} at {host}:{port}, where {title(container)} logs"] = (
+            endpoints[f"{driver} at {host}:{port}, where {container_title(container)} logs"] = (
                 host,
                 int(port),
             )
     return _probe_connections(context, endpoints)
 
 
-def _probe_disks(context: Context) -> Trials:
+def _probe_disks(context: Context) -> ProbeResults:
     """Write where the node and its containers write, as the same user, and check their mounts."""
-    capture = context.once(capture_context)
+    capture = context.cached(capture_context)
     engine_directories = (f"{capture.data_root}/{name}" for name in ENGINE_DIRECTORIES)
-    present = filter(context.has, (*engine_directories, *apt.DIRECTORIES))
+    present = filter(context.exists, (*engine_directories, *apt.DIRECTORIES))
     directories = (*DIRECTORIES, capture.data_root, *present)
-    targets = {f"write to {path}": Place(path) for path in directories}
-    wanted = set(_FSTAB_MOUNT_POINT.findall(context.text("/etc/fstab")))
+    targets = {f"write to {path}": WriteTarget(path) for path in directories}
+    wanted = set(_FSTAB_MOUNT_POINT.findall(context.read_text("/etc/fstab")))
     mounted = capture_host.mounts(capture)
-    targets |= {f"write to {path}": Place(path) for path in sorted(wanted & set(mounted))}
+    targets |= {f"write to {path}": WriteTarget(path) for path in sorted(wanted & set(mounted))}
     targets |= _engine_targets(context, capture.data_root)
     for container in _running_containers(context):
         targets |= _container_targets(context, container)
@@ -277,48 +279,50 @@ def _probe_disks(context: Context) -> Trials:
         results |= zip(written, errors, strict=False)
         for name, target in targets.items():
             process, is_inside, _ = target.path.partition("/root/")
-            if is_inside and not context.text(f"{process}/cmdline"):
+            if is_inside and not context.read_text(f"{process}/cmdline"):
                 results.pop(name, None)  # its container has exited meanwhile
         return results
 
-    expected = context.once(find_baseline).passed_probes
+    expected = context.cached(find_baseline).passed_probes
     mounts = [
         name for name, error_text in mount_errors.items() if not error_text or name in expected
     ]
     return _run_due_probes(context, [*sorted(mounts), *targets], run_all)
 
 
-def _engine_targets(context: Context, data_root: str) -> dict[str, Place]:
+def _engine_targets(context: Context, data_root: str) -> dict[str, WriteTarget]:
     """Return, by probe name, the data-root as each daemon's unit sees it, and the socket."""
     targets = {}
     with contextlib.suppress(HostError):
-        for unit in filter(context.is_active, (paths.ENGINE_UNIT, CONTAINERD)):
+        for unit in filter(context.is_active, (paths.ENGINE_UNIT, CONTAINERD_UNIT)):
             root = f"/proc/{context.unit(unit)['MainPID']}/root"
-            targets[f"write to {data_root} as {unit}"] = Place(f"{root}{data_root}")
+            targets[f"write to {data_root} as {unit}"] = WriteTarget(f"{root}{data_root}")
         if context.is_active(paths.ENGINE_UNIT):
             targets |= _socket_targets(context)
     return targets
 
 
-def _socket_targets(context: Context) -> dict[str, Place]:
+def _socket_targets(context: Context) -> dict[str, WriteTarget]:
     """Return the Engine's socket for its group, and for each user who is or was a member."""
     socket = str(paths.ENGINE_SOCKET)
-    group = re.search(r"(?m)^docker:[^:]*:(\d+):(.*)", context.text("/etc/group"))
+    group = re.search(r"(?m)^docker:[^:]*:(\d+):(.*)", context.read_text("/etc/group"))
     members = group[2].split(",") if group else []
     targets = {}
     if group:
-        targets[f"use {socket} as the group docker"] = Place(socket, uid=NOBODY, gid=int(group[1]))
-    for user, uid, gid in _PASSWD_ENTRY.findall(context.text("/etc/passwd")):
+        targets[f"use {socket} as the group docker"] = WriteTarget(
+            socket, uid=NOBODY, gid=int(group[1])
+        )
+    for user, uid, gid in _PASSWD_ENTRY.findall(context.read_text("/etc/passwd")):
         name = f"use {socket} as user {user}"
-        if user in members or name in context.once(find_baseline).passed_probes:
+        if user in members or name in context.cached(find_baseline).passed_probes:
             best_gid = group[1] if group and user in members else gid
-            targets[name] = Place(socket, uid=int(uid), gid=int(best_gid))
+            targets[name] = WriteTarget(socket, uid=int(uid), gid=int(best_gid))
     return targets
 
 
-def _container_targets(context: Context, container: StoredContainer) -> dict[str, Place]:
+def _container_targets(context: Context, container: StoredContainer) -> dict[str, WriteTarget]:
     """Return, by probe name, a container's volumes and mounts as its first process sees them."""
-    status = context.text(f"/proc/{container['pid']}/status")
+    status = context.read_text(f"/proc/{container['pid']}/status")
     ids = [int(number) for number in re.findall(r"(?m)^[UG]id:\s+\d+\s+(\d+)", status)]
     targets = {}
     for inside in {*container["mounts"], *container["written"]} if len(ids) == 2 else ():
@@ -326,19 +330,19 @@ def _container_targets(context: Context, container: StoredContainer) -> dict[str
         is_written = inside in container["written"]
         verb = "write to" if is_written else "read"
         path = os.path.normpath(f"/proc/{container['pid']}/root/{inside}")
-        target = Place(path, source, ids[0], ids[1], is_written)
-        targets[f"{verb} {source or inside} as {title(container)}"] = target
+        target = WriteTarget(path, source, ids[0], ids[1], is_written)
+        targets[f"{verb} {source or inside} as {container_title(container)}"] = target
     return targets
 
 
-def _probe_runtime(context: Context) -> Trials:
+def _probe_runtime(context: Context) -> ProbeResults:
     """Run the programs that start containers, as containerd would find them."""
-    pid = context.unit(CONTAINERD).get("MainPID", "0")
-    variables = context.text(f"/proc/{pid}/environ").split("\0")
+    pid = context.unit(CONTAINERD_UNIT).get("MainPID", "0")
+    variables = context.read_text(f"/proc/{pid}/environ").split("\0")
     search_path = [variable for variable in variables if variable.startswith("PATH=")]
 
     programs = {SHIM: (SHIM, "-v"), "runc": ("runc", "--version")}
-    options = options_in(decoded(context.text(paths.DAEMON_JSON)))
+    options = options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON)))
     with contextlib.suppress(KeyError, TypeError):  # it is runc, or a shim
         runtime = options["runtimes"][options["default-runtime"]]
         programs["runc"] = (str(runtime["path"]), "--version")
@@ -357,21 +361,23 @@ def _probe_runtime(context: Context) -> Trials:
     return _run_due_probes(context, programs if search_path else (), run_all)
 
 
-def _probe_package_sources(context: Context) -> Trials:
+def _probe_package_sources(context: Context) -> ProbeResults:
     """Have apt fetch from its sources and verify their signatures."""
 
     def run_all(_due: list[str]) -> dict[str, str]:
-        since = context.once(find_baseline).at or context.probes.clock()["now"]
-        return {APT: apt.update_error(context.probes, since + 1)}
+        since = context.cached(find_baseline).at or context.probes.clock()["now"]
+        return {APT_PROBE: apt.update_error(context.probes, since + 1)}
 
-    return _run_due_probes(context, [APT] if context.has("/usr/bin/apt-get") else [], run_all)
+    return _run_due_probes(
+        context, [APT_PROBE] if context.exists("/usr/bin/apt-get") else [], run_all
+    )
 
 
-NAMES = Source("try.names", _probe_names, is_slow=True)
-PORTS = Source("try.ports", _probe_published_ports, is_slow=True)
-FROM_OUTSIDE = Source("try.outside", _probe_from_outside, is_slow=True)
-LOG_LISTENERS = Source("try.logs", _probe_log_listeners, is_slow=True)
-DISKS = Source("try.disks", _probe_disks, is_slow=True)
-RUNTIME = Source("try.runtime", _probe_runtime, is_slow=True)
-PACKAGE_SOURCES = Source("try.packages", _probe_package_sources, is_slow=True)
+NAMES = FactSource("try.names", _probe_names, is_slow=True)
+PORTS = FactSource("try.ports", _probe_published_ports, is_slow=True)
+FROM_OUTSIDE = FactSource("try.outside", _probe_from_outside, is_slow=True)
+LOG_LISTENERS = FactSource("try.logs", _probe_log_listeners, is_slow=True)
+DISKS = FactSource("try.disks", _probe_disks, is_slow=True)
+RUNTIME = FactSource("try.runtime", _probe_runtime, is_slow=True)
+PACKAGE_SOURCES = FactSource("try.packages", _probe_package_sources, is_slow=True)
 SOURCES = (NAMES, PORTS, FROM_OUTSIDE, LOG_LISTENERS, DISKS, RUNTIME, PACKAGE_SOURCES)

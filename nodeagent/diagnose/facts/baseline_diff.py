@@ -13,15 +13,15 @@ from typing import TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.baseline import change_report, peer_baseline, snapshot_history
 from nodeagent.diagnose.baseline.capture import take_snapshot
-from nodeagent.diagnose.baseline.change_report import Change
+from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Snapshot, compare, without_implied
-from nodeagent.diagnose.facts import Context, Source
-from nodeagent.diagnose.facts.consul_cluster import Asker
+from nodeagent.diagnose.facts import Context, FactSource
+from nodeagent.diagnose.facts.consul_cluster import ConsulReader
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 MAX_CHANGES = 200  # of each kind, in the facts
 EARLIER_SUBJECTS = ("file", "package")  # whose changes may show only when a program restarts
@@ -37,16 +37,16 @@ class Baseline:
     passed_probes: tuple[str, ...] = ()  # the names of active probes
 
 
-class Changes(TypedDict):
+class BaselineDiff(TypedDict):
     """How this node differs from the baseline. The keys are part of the format of bundles."""
 
     well_at: float  # the baseline's time; 0 if there is none
     sibling: str  # the peer whose baseline it is; "" for this node's own
-    since: list[Change]
-    earlier: list[Change]  # changes from before the baseline that are still in effect
+    since: list[ReportedChange]
+    earlier: list[ReportedChange]  # changes from before the baseline that are still in effect
 
 
-NO_CHANGES: Changes = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
+NO_CHANGES: BaselineDiff = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
 
 
 def load_history(context: Context) -> SnapshotHistory:
@@ -69,20 +69,20 @@ def capture_context(context: Context) -> CaptureContext:
         probes=context.probes,
         data_root=data_root(context),
         running_units=running,
-        previous=context.once(load_history).latest,
+        previous=context.cached(load_history).latest,
     )
 
 
 def current_snapshot(context: Context) -> Snapshot:
     """Take a snapshot of this node, without storing it."""
-    return take_snapshot(context.once(capture_context))
+    return take_snapshot(context.cached(capture_context))
 
 
 def find_baseline(context: Context) -> Baseline:
     """Return the baseline that this node is compared with: its own, or a peer's."""
     if context.comparison.ignores_baseline:
         return Baseline()
-    history = context.once(load_history)
+    history = context.cached(load_history)
     if history.healthy_at and not context.comparison.peer:
         return Baseline(
             at=history.healthy_at,
@@ -102,28 +102,30 @@ def _read_peer_digest(context: Context) -> BaselineDigest | None:
     if context.spec is None:
         return None
     return BaselineDigest.parse(
-        read_consul_key(context, Keys(context.spec.key_prefix).sketch(context.spec.role))
+        read_consul_key(context, KvKeys(context.spec.key_prefix).peer_digest(context.spec.role))
     )
 
 
 def read_consul_key(context: Context, key: str) -> str:
     """Return a value from Consul's KV store; "" if there is none, or no server answers."""
-    value, _ = Asker(context.probes).ask(f"kv/{key}?raw&stale")
+    value, _ = ConsulReader(context.probes).get(f"kv/{key}?raw&stale")
     return value if isinstance(value, str) else ""
 
 
-def _diff_from_baseline(context: Context) -> Changes:
-    baseline = context.once(find_baseline)
+def _diff_from_baseline(context: Context) -> BaselineDiff:
+    baseline = context.cached(find_baseline)
     if not baseline.at:
         return NO_CHANGES
-    current = context.once(current_snapshot)
-    diff = Changes(well_at=baseline.at, sibling=baseline.peer, since=[], earlier=[])
+    current = context.cached(current_snapshot)
+    diff = BaselineDiff(well_at=baseline.at, sibling=baseline.peer, since=[], earlier=[])
     if baseline.peer:
         differences = compare(baseline.snapshot, peer_baseline.comparable_part(current))
         for difference in without_implied(differences):
-            diff["since"].append({**change_report.told(difference, 0, 0), "take_back": []})
+            diff["since"].append(
+                {**change_report.report_difference(difference, 0, 0), "take_back": []}
+            )
         return diff
-    history = context.once(load_history)
+    history = context.cached(load_history)
     diff["since"] = change_report.changes_since(history, baseline.at, current)[:MAX_CHANGES]
     until_baseline = replace(
         history, entries=tuple(entry for entry in history.entries if entry.at <= baseline.at)
@@ -140,5 +142,5 @@ def _diff_from_baseline(context: Context) -> Changes:
     return diff
 
 
-CHANGES = Source("changes", _diff_from_baseline, is_slow=True)
+CHANGES = FactSource("changes", _diff_from_baseline, is_slow=True)
 SOURCES = (CHANGES,)

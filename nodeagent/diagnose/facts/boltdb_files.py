@@ -5,14 +5,17 @@ from __future__ import annotations
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.machine.boltdb import EMPTY
 
-CONTAINERD = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
+CONTAINERD_DATABASE = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
 CONTAINERD_SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1.*/snapshots/*"
 #: The second is used by servers that were created with Consul 1.20 or newer (hashicorp/raft-wal).
-CONSUL = (f"{paths.CONSUL_DATA}/raft/raft.db", f"{paths.CONSUL_DATA}/raft/wal/wal-meta.db")
+CONSUL_DATABASES = (
+    f"{paths.CONSUL_DATA}/raft/raft.db",
+    f"{paths.CONSUL_DATA}/raft/wal/wal-meta.db",
+)
 SYSTEM_ENGINE_ROOT = str(paths.SYSTEM_CONTAINERS.parent)
 CREATION_GRACE_S = 2.0
 # Below an Engine's data-root.
@@ -32,13 +35,13 @@ class Databases(TypedDict):
 
 
 def _check_databases(context: Context) -> Databases:
-    databases = [CONTAINERD, *CONSUL]
+    databases = [CONTAINERD_DATABASE, *CONSUL_DATABASES]
     for root in (data_root(context), SYSTEM_ENGINE_ROOT):
         for pattern in ENGINE_DATABASES:
             databases += context.probes.glob(f"{root}/{pattern}")
     errors = {}
     for path in databases:
-        error = context.probes.database_trouble(path)
+        error = context.probes.boltdb_error(path)
         if error == EMPTY and _is_being_created(context, path):
             continue
         if error:
@@ -52,5 +55,5 @@ def _is_being_created(context: Context, path: str) -> bool:
     return file is None or context.probes.clock()["now"] - file.mtime_s < CREATION_GRACE_S
 
 
-DATABASES = Source("databases", _check_databases)
+DATABASES = FactSource("databases", _check_databases)
 SOURCES = (DATABASES,)

@@ -11,11 +11,11 @@ from datetime import datetime
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object
-from nodeagent.diagnose.facts.units import Process, process
+from nodeagent.diagnose.facts import Context, FactSource, parse_json_object
+from nodeagent.diagnose.facts.units import ProcessFacts, read_process
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api, consul_log, json_text
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.probe_protocol import Probes
 
 MAX_ENTRIES = 60  # of the log
@@ -36,7 +36,7 @@ class ConsulStatus(TypedDict, total=False):
     age_s: int  # since the container's last start
     is_oom: bool
     error: str
-    holders: dict[str, Process]  # other programs on Consul's ports, by port
+    holders: dict[str, ProcessFacts]  # other programs on Consul's ports, by port
 
 
 class OwnCertificate(TypedDict):
@@ -118,7 +118,7 @@ def _container_status(context: Context) -> ConsulStatus:
     now = context.probes.clock()["now"]
     pid = int(state.get("Pid") or 0)
     status = state["Status"]
-    if status == "running" and pid and not process(context, pid)["state"]:
+    if status == "running" and pid and not read_process(context, pid)["state"]:
         status = "lost"  # as the adapter of that Engine calls it
     is_healthy = status == "running" and not restarts
     return {
@@ -133,9 +133,9 @@ def _container_status(context: Context) -> ConsulStatus:
     }
 
 
-def _port_holders(probes: Probes) -> dict[str, Process]:
+def _port_holders(probes: Probes) -> dict[str, ProcessFacts]:
     """Return the programs other than Consul that listen on its ports, by port."""
-    holders: dict[str, Process] = {}
+    holders: dict[str, ProcessFacts] = {}
     for listener in probes.listeners():
         port = listener["port"]
         program = listener["program"]
@@ -173,14 +173,14 @@ def _config_problem(probes: Probes) -> str:
 def _own_certificate(context: Context) -> OwnCertificate | None:
     """Describe Consul's certificate; None if it is unreadable, which the step `secrets` reports."""
     try:
-        pem = context.text(paths.CONSUL_CERTIFICATE)
+        pem = context.read_text(paths.CONSUL_CERTIFICATE)
         if not pem:
             return None
         certificate = context.probes.certificates(pem)[0]
         return {
             "not_before": certificate["not_before"],
             "not_after": certificate["not_after"],
-            "has_key": context.probes.pairs(pem, pem)["has_key"],
+            "has_key": context.probes.verify_certificate(pem, pem)["has_key"],
         }
     except HostError:
         return None
@@ -211,7 +211,7 @@ def _container_log(context: Context) -> ConsulLog:
     The file itself is read, so that there is a log when that Engine does not answer.
     """
     for name in context.probes.glob(f"{paths.SYSTEM_CONTAINERS}/*/config.v2.json"):
-        container = as_object(context.text(name))
+        container = parse_json_object(context.read_text(name))
         if container.get("Name") != "/consul":
             continue
         directory = name.removesuffix("config.v2.json")
@@ -219,11 +219,11 @@ def _container_log(context: Context) -> ConsulLog:
         tail = context.probes.tail(path) or ""
         lines = []
         for text in tail.splitlines():
-            record = as_object(text)
+            record = parse_json_object(text)
             if record:  # the first line may be cut off
                 logged_at = _parse_docker_time(record["time"])
                 lines.append((logged_at, record["log"]))
-        state = section(container, "State")
+        state = nested_object(container, "State")
         return _summarise_log(lines, path, is_up=bool(state.get("Running")))
     return _summarise_log([], "", is_up=False)
 
@@ -233,9 +233,9 @@ def _summarise_log(lines: Iterable[LogLine], path: str, *, is_up: bool) -> Consu
     entries: dict[str, LogEntry] = {}
     logged_at = 0.0
     for logged_at, line in lines:
-        if not consul_log.is_trouble(line):
+        if not consul_log.is_problem(line):
             continue
-        message = consul_log.message_of(line)
+        message = consul_log.normalized_message(line)
         earlier = entries.pop(message, None)  # re-added below, to order the entries by last time
         earlier_times = earlier["times"] if earlier else []
         entries[message] = {
@@ -253,7 +253,7 @@ def _parse_docker_time(text: str) -> float:
     return datetime.fromisoformat(f"{text[:19]}+00:00").timestamp()
 
 
-CONSUL_STATUS = Source("consul.status", _consul_status)
-CONSUL_FILES = Source("consul.files", _consul_files)
-CONSUL_LOG = Source("consul.log", _consul_log)
+CONSUL_STATUS = FactSource("consul.status", _consul_status)
+CONSUL_FILES = FactSource("consul.files", _consul_files)
+CONSUL_LOG = FactSource("consul.log", _consul_log)
 SOURCES = (CONSUL_STATUS, CONSUL_FILES, CONSUL_LOG)

@@ -13,16 +13,16 @@ import re
 from typing import Any, TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_json, as_object
-from nodeagent.diagnose.facts.units import Process, process
+from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, parse_json_or_none
+from nodeagent.diagnose.facts.units import ProcessFacts, read_process
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api
-from nodeagent.machine.consul_api import dns_place, section
+from nodeagent.machine.consul_api import dns_endpoint, nested_object
 from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     NODE_SERVICE,
     JsonObject,
-    is_own_service,
+    is_node_service_id,
     service_id,
 )
 from nodeagent.machine.probe_protocol import Probes
@@ -33,7 +33,7 @@ _MAX_TEXT = 160  # characters of an error or of a check's output
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests
 
 
-class Member(TypedDict):
+class MemberFacts(TypedDict):
     """A member of the gossip pool."""
 
     name: str
@@ -46,7 +46,7 @@ class Member(TypedDict):
     is_bootstrap: bool  # it would bootstrap a cluster alone
 
 
-class RaftRow(TypedDict):
+class RaftServerFacts(TypedDict):
     """A server in the Raft configuration."""
 
     id: str
@@ -54,7 +54,7 @@ class RaftRow(TypedDict):
     is_voter: bool
 
 
-class OwnConsul(TypedDict, total=False):
+class ConsulSelfFacts(TypedDict, total=False):
     """The local Consul agent's own configuration."""
 
     datacenter: str
@@ -62,17 +62,17 @@ class OwnConsul(TypedDict, total=False):
     server: bool
     address: str
     expect: int
-    raft: list[RaftRow]  # on a server
+    raft: list[RaftServerFacts]  # on a server
 
 
-class ConsulAgent(TypedDict, total=False):
+class ConsulAgentFacts(TypedDict, total=False):
     """What Consul answers without a leader; None for a request that has failed."""
 
     http: str  # `ok`, `foreign` (another program), or the connection error: `timeout`, `refused`, …
-    listener: Process  # the process that listens on the port, unless `http` is `ok`
+    listener: ProcessFacts  # the process that listens on the port, unless `http` is `ok`
     errors: dict[str, str]  # why there is no answer, by the keys below
-    self: OwnConsul | None
-    members: list[Member] | None
+    self: ConsulSelfFacts | None
+    members: list[MemberFacts] | None
     leader: str
     peers: list[str] | None  # the Raft servers, each ip:port
     names: dict[str, str]  # of those servers by address, if there is no leader
@@ -92,7 +92,7 @@ class Autopilot(TypedDict):
     servers: list[ServerHealth]
 
 
-class ConsulLed(TypedDict, total=False):
+class ConsulQuorumFacts(TypedDict, total=False):
     """What Consul answers where there is a leader; else empty."""
 
     token: str  # why it refuses this node's token; "" if it does not
@@ -102,7 +102,7 @@ class ConsulLed(TypedDict, total=False):
     nodes: list[dict[str, str]]  # of the catalog: `name`, `cluster`, and nodeagent's `version`
 
 
-class Asker:
+class ConsulReader:
     """Reads Consul's API through `Probes.get`, with the ACL tokens of this node's agent.
 
     The token file is read only once Consul's root page has been seen. So a user who is not root
@@ -121,10 +121,10 @@ class Asker:
             return error.cause
         if not consul_api.is_consul_page(str(page)):
             return "not Consul"
-        self._tokens = as_object(self._probes.read(str(paths.CONSUL_TOKENS)))
+        self._tokens = parse_json_object(self._probes.read(str(paths.CONSUL_TOKENS)))
         return ""
 
-    def ask(self, path: str, token: str = "token", timeout_s: float = 0.3) -> tuple[Any, str]:
+    def get(self, path: str, token: str = "token", timeout_s: float = 0.3) -> tuple[Any, str]:
         """Return the body of `GET /v1/PATH` and "", sending the token of this name.
 
         On failure, return None and the error: `timeout`, `refused`, `403 ACL not found`, ….
@@ -143,7 +143,7 @@ class Asker:
             return body, ""
         if response.status == 429:  # autopilot reports unhealthy servers so, with JSON as text
             if isinstance(body, str):
-                body = as_json(body)
+                body = parse_json_or_none(body)
             return body, ""
         reason = str(body).strip()
         return None, f"{response.status} {reason[:_MAX_TEXT]}"
@@ -152,7 +152,7 @@ class Asker:
 # -- consul.agent: what needs no leader
 
 
-def _read_agent(context: Context) -> ConsulAgent:
+def _read_agent(context: Context) -> ConsulAgentFacts:
     """If Consul does not respond or has no leader, also read how recently its unit changed.
 
     systemd is queried last, because a restart may have begun since the source `units` was read,
@@ -167,15 +167,15 @@ def _read_agent(context: Context) -> ConsulAgent:
     return agent
 
 
-def _query_agent(context: Context) -> ConsulAgent:
+def _query_agent(context: Context) -> ConsulAgentFacts:
     failure = _connection_failure(context)
     if failure:
         return failure
-    reader = Asker(context.probes)
+    reader = ConsulReader(context.probes)
     errors: dict[str, str] = {}
 
     def get(name: str, path: str, timeout_s: float = 0.3) -> Any:
-        body, error = reader.ask(path, "recovery", timeout_s)
+        body, error = reader.get(path, "recovery", timeout_s)
         if error:
             errors[name] = error
         return body
@@ -197,25 +197,25 @@ def _query_agent(context: Context) -> ConsulAgent:
     }
 
 
-def _voter_names(context: Context, servers: list[RaftRow]) -> dict[str, str]:
+def _voter_names(context: Context, servers: list[RaftServerFacts]) -> dict[str, str]:
     """Return the Raft servers' names by address; gossip may no longer know all of them."""
     with contextlib.suppress(HostError, PermissionError):
-        return voter_names.by_address(
+        return voter_names.names_by_address(
             {server["id"]: server["address"] for server in servers},
-            record=context.text(paths.VOTER_NAMES),
-            gossip=context.text(paths.CONSUL_MEMBERS),
+            record=context.read_text(paths.VOTER_NAMES),
+            gossip=context.read_text(paths.CONSUL_MEMBERS),
             members={},
         )
     return {}
 
 
-def _connection_failure(context: Context) -> ConsulAgent:
+def _connection_failure(context: Context) -> ConsulAgentFacts:
     """Request Consul's root page; return {} if it comes, else the error and the listening process.
 
     A request that times out is repeated, so that a busy machine is not taken for a hung Consul.
     """
     probes = context.probes
-    listener: Process = {}
+    listener: ProcessFacts = {}
     for timeout_s in (0.4, 0.3):
         began_s = probes.clock()["uptime_s"]
         ticks_before = listener.get("ticks", 0)
@@ -235,34 +235,34 @@ def _connection_failure(context: Context) -> ConsulAgent:
     return {"http": "timeout", "listener": listener}
 
 
-def _http_listener(context: Context) -> Process:
+def _http_listener(context: Context) -> ProcessFacts:
     """Return the process that gets local connections to Consul's HTTP port; {} if none does."""
     for listener in context.probes.listeners():
         is_http = listener["protocol"] == "tcp" and listener["port"] == paths.CONSUL_HTTP_PORT
         if is_http and listener["address"] in _LOCAL_ADDRESSES:
-            return {"program": listener["program"], **process(context, listener["pid"])}
+            return {"program": listener["program"], **read_process(context, listener["pid"])}
     return {}
 
 
-def _parse_agent_self(agent_self: JsonObject) -> OwnConsul:
-    config = section(agent_self, "Config")
+def _parse_agent_self(agent_self: JsonObject) -> ConsulSelfFacts:
+    config = nested_object(agent_self, "Config")
     servers = consul_api.raft_servers(consul_api.raft_stats(agent_self))
     return {
         "datacenter": config.get("Datacenter", ""),
         "node_name": config.get("NodeName", ""),
         "server": bool(config.get("Server")),
-        "address": section(agent_self, "Member").get("Addr", ""),
-        "expect": section(agent_self, "DebugConfig").get("BootstrapExpect", 0),
+        "address": nested_object(agent_self, "Member").get("Addr", ""),
+        "expect": nested_object(agent_self, "DebugConfig").get("BootstrapExpect", 0),
         "raft": [
-            RaftRow(id=server.id, address=server.address, is_voter=server.is_voter)
+            RaftServerFacts(id=server.id, address=server.address, is_voter=server.is_voter)
             for server in servers
         ],
     }
 
 
-def _parse_member(entry: JsonObject) -> Member:
-    member = consul_api.member_of(entry)
-    tags = section(entry, "Tags")
+def _parse_member(entry: JsonObject) -> MemberFacts:
+    member = consul_api.parse_member(entry)
+    tags = nested_object(entry, "Tags")
     return {
         "name": member.name,
         "address": member.address,
@@ -278,27 +278,27 @@ def _parse_member(entry: JsonObject) -> Member:
 # -- consul.led: what a leader answers
 
 
-def _read_with_leader(context: Context) -> ConsulLed:
+def _read_with_leader(context: Context) -> ConsulQuorumFacts:
     """Return nothing without a leader: Consul would hold these requests for 7 s."""
-    reader = Asker(context.probes)
-    leader, _ = reader.ask("status/leader")
+    reader = ConsulReader(context.probes)
+    leader, _ = reader.get("status/leader")
     if not leader:
         return {}
-    _, reason = reader.ask("acl/token/self")
-    facts: ConsulLed = {"token": reason}
+    _, reason = reader.get("acl/token/self")
+    facts: ConsulQuorumFacts = {"token": reason}
     if reason == "timeout":
         return facts
     if context.spec is not None and context.spec.is_server:
-        health, _ = reader.ask("operator/autopilot/health")
+        health, _ = reader.get("operator/autopilot/health")
         if isinstance(health, dict):
             servers = [_parse_server_health(server) for server in health.get("Servers") or ()]
             facts["autopilot"] = {"tolerance": health["FailureTolerance"], "servers": servers}
-    services, reason = reader.ask("agent/services")
-    checks, _ = reader.ask("agent/checks")
+    services, reason = reader.get("agent/services")
+    checks, _ = reader.get("agent/checks")
     if not reason:
         facts["services"] = _own_service_checks(services, checks or {})
         facts["containers"] = [id_ for id_ in services if id_.startswith(CONTAINER_ID_PREFIX)]
-    nodes, _ = reader.ask(f"catalog/service/{NODE_SERVICE}")
+    nodes, _ = reader.get(f"catalog/service/{NODE_SERVICE}")
     if isinstance(nodes, list):
         own_id = service_id(NODE_SERVICE)  # any worker can register more of this name, anywhere
         own = [node for node in nodes if node["ServiceID"] == own_id]
@@ -311,7 +311,7 @@ def _own_service_checks(services: JsonObject, checks: JsonObject) -> dict[str, d
     checks_by_service = {check["ServiceID"]: check for check in checks.values()}
     states = {}
     for id_ in services:
-        if not is_own_service(id_):
+        if not is_node_service_id(id_):
             continue
         check = checks_by_service.get(id_, {})
         output = check.get("Output", "")
@@ -324,7 +324,7 @@ def _own_service_checks(services: JsonObject, checks: JsonObject) -> dict[str, d
 
 def _parse_node(entry: JsonObject) -> dict[str, str]:
     """Return a node of the catalog, with the cluster and version that its agent has registered."""
-    meta = section(entry, "ServiceMeta")
+    meta = nested_object(entry, "ServiceMeta")
     return {
         "name": entry["Node"],
         "cluster": meta.get("cluster", ""),
@@ -347,13 +347,13 @@ def _parse_server_health(server: JsonObject) -> ServerHealth:
 
 def _read_dns(context: Context) -> dict[str, str]:
     """Query Consul's DNS for its servers; return `name`, `answer` and `place` (its ip:port)."""
-    config = as_object(context.text(paths.CONSUL_CONFIG))
-    address, port = dns_place(config)
+    config = parse_json_object(context.read_text(paths.CONSUL_CONFIG))
+    address, port = dns_endpoint(config)
     domain = context.spec.domain if context.spec else "consul"
     name = f"consul.service.{domain}."
-    answer = context.probes.ask_dns(address, port, name, "SRV")
+    answer = context.probes.query_dns(address, port, name, "SRV")
     if answer in ("timeout", "SERVFAIL"):  # the server that a worker uses may just have failed
-        answer = context.probes.ask_dns(address, port, name, "SRV")
+        answer = context.probes.query_dns(address, port, name, "SRV")
     return {"place": f"{address}:{port}", "name": name, "answer": answer}
 
 
@@ -380,7 +380,7 @@ def _read_ingress(context: Context) -> dict[str, str]:
     if not isinstance(services, list):  # this node is no manager
         return names
     for service in services:
-        endpoint = section(service, "Endpoint")
+        endpoint = nested_object(service, "Endpoint")
         for published in endpoint.get("Ports") or ():
             port = str(published.get("PublishedPort"))
             if port in names:
@@ -388,8 +388,8 @@ def _read_ingress(context: Context) -> dict[str, str]:
     return names
 
 
-CONSUL_AGENT = Source("consul.agent", _read_agent)
-CONSUL_LED = Source("consul.led", _read_with_leader)
-CONSUL_DNS = Source("consul.dns", _read_dns)
-CONSUL_INGRESS = Source("consul.ingress", _read_ingress)
-SOURCES = (CONSUL_AGENT, CONSUL_LED, CONSUL_DNS, CONSUL_INGRESS)
+CONSUL_AGENT = FactSource("consul.agent", _read_agent)
+CONSUL_QUORUM = FactSource("consul.led", _read_with_leader)
+CONSUL_DNS = FactSource("consul.dns", _read_dns)
+CONSUL_INGRESS = FactSource("consul.ingress", _read_ingress)
+SOURCES = (CONSUL_AGENT, CONSUL_QUORUM, CONSUL_DNS, CONSUL_INGRESS)

@@ -15,15 +15,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object, retry_on_timeout
-from nodeagent.diagnose.facts.engine_config import data_root, decoded, options_in
+from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, retry_on_timeout
+from nodeagent.diagnose.facts.engine_config import data_root, options_in, parse_daemon_json
 from nodeagent.errors import HostError
 from nodeagent.machine import stored_containers
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
-from nodeagent.machine.model import JsonObject, options_shown
-from nodeagent.machine.published_containers import FILE as CONTAINER_FILE
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.model import JsonObject, effective_options
+from nodeagent.machine.published_containers import CONFIG_FILE as CONTAINER_FILE
 from nodeagent.spec.engine_options import Options
-from nodeagent.steps.engine.engine_state import FIRST_LINE, QUIET_LINE
+from nodeagent.steps.engine.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
 
 SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
 PING_TIMEOUT_S = 1.1  # longer than a busy machine needs: a slower Engine counts as hung
@@ -39,7 +39,7 @@ MAX_LOGS = 3
 PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
 BIG_LOG_BYTES = 1 << 30
 STARTING_LINES = ("Starting docker.service", "Starting Docker ")  # as systemd logs it
-TOKEN = CONSUL_TOKEN  # the checks import it from here
+TOKEN_VARIABLE = CONSUL_TOKEN_VARIABLE  # the checks import it from here
 
 
 def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
@@ -102,7 +102,7 @@ def _ping_socket(context: Context) -> Ping:
     return {"state": state, "by": answer.headers.get("server", "")}
 
 
-class Info(TypedDict, total=False):
+class EngineInfoFacts(TypedDict, total=False):
     """What checks need of GET /info and GET /version; nothing while the Engine is down."""
 
     version: str
@@ -117,7 +117,7 @@ class Info(TypedDict, total=False):
     containers: int | None
 
 
-def _engine_info(context: Context) -> Info:
+def _engine_info(context: Context) -> EngineInfoFacts:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     info = _object_or_empty(query_engine(context, "/info"))
@@ -127,7 +127,7 @@ def _engine_info(context: Context) -> Info:
     return {
         "version": _text_field(info, "ServerVersion"),
         "api": [_text_field(version, "MinAPIVersion"), _text_field(version, "ApiVersion")],
-        "options": options_shown(info),
+        "options": effective_options(info),
         "driver": _text_field(info, "Driver"),
         "root": _text_field(info, "DockerRootDir"),
         "warnings": [str(warning) for warning in warnings],
@@ -149,7 +149,7 @@ def _probe_proxies(context: Context, info: JsonObject) -> dict[str, str]:
     return answers
 
 
-def line_time(line: str) -> float:
+def log_line_time(line: str) -> float:
     """Return when dockerd wrote a line, in s since 1970; 0 if it does not say."""
     match = re.match(r'time="(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)[.\d]*(Z|[+-]\d\d:\d\d)"', line)
     if match is None:
@@ -160,12 +160,12 @@ def line_time(line: str) -> float:
     return written_at.timestamp()
 
 
-class Log(TypedDict):
+class EngineLog(TypedDict):
     lines: list[str]
     reloaded_s: float  # since 1970; 0 if it was not reloaded
 
 
-def _engine_log(context: Context) -> Log:
+def _engine_log(context: Context) -> EngineLog:
     """Return the Engine's errors and warnings since its last start, and when it was reloaded.
 
     Its other lines are left out: some show keys of the Swarm.
@@ -174,12 +174,12 @@ def _engine_log(context: Context) -> Log:
     problems: list[str] = []
     reloaded_s = 0.0
     for line in lines:
-        if FIRST_LINE in line or line.startswith(STARTING_LINES):
+        if STARTUP_LINE in line or line.startswith(STARTING_LINES):
             problems = []  # those were from an earlier run
             reloaded_s = 0.0
         if "Got signal to reload" in line:
-            reloaded_s = max(reloaded_s, line_time(line))
-        if not QUIET_LINE.search(line):
+            reloaded_s = max(reloaded_s, log_line_time(line))
+        if not ROUTINE_LOG_LINE.search(line):
             problems.append(line[:MAX_CHARACTERS])
     return {"lines": problems[-MAX_LINES:], "reloaded_s": reloaded_s}
 
@@ -292,7 +292,7 @@ def _big_logs(context: Context) -> list[BigLog]:
     logs = []
     for size_bytes, path in sizes[:MAX_LOGS]:
         id_, _, _ = path.removeprefix(f"{folder}/").partition("/")
-        container = as_object(context.text(f"{folder}/{id_}/{CONTAINER_FILE}"))
+        container = parse_json_object(context.read_text(f"{folder}/{id_}/{CONTAINER_FILE}"))
         name = _text_field(container, "Name").lstrip("/") or id_[:12]
         logs.append(BigLog(path=path, size_bytes=size_bytes, name=name))
     return logs
@@ -392,7 +392,7 @@ def _probe_dns_servers(context: Context) -> dict[str, str]:
 
     A `loopback` server is not queried: in a container, that address is not this machine.
     """
-    servers = options_in(decoded(context.text(paths.DAEMON_JSON))).get("dns")
+    servers = options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON))).get("dns")
     if not isinstance(servers, list):
         return {}
     answers = {}
@@ -405,7 +405,7 @@ def _probe_dns_servers(context: Context) -> dict[str, str]:
             answers[server] = "loopback"
             continue
         query = (server, 53, "localhost.", "A", DNS_TIMEOUT_S)
-        answers[server] = retry_on_timeout(context.probes.ask_dns, *query)
+        answers[server] = retry_on_timeout(context.probes.query_dns, *query)
     return answers
 
 
@@ -422,7 +422,7 @@ class ClassicPort(TypedDict, total=False):
 def _classic_port(context: Context) -> ClassicPort:
     if context.mode != "classic":
         return {}
-    token = _find_token(context.text(paths.ENGINE_ENVIRONMENT).splitlines())
+    token = _find_token(context.read_text(paths.ENGINE_ENVIRONMENT).splitlines())
     pid = context.unit(paths.ENGINE_UNIT).get("MainPID", "0")
     variables = context.probes.read(f"/proc/{pid}/environ")
     is_token_in_use = variables is None or _find_token(variables.split("\0")) == token
@@ -434,34 +434,34 @@ def _find_token(assignments: Iterable[str]) -> str:
     """Return the Consul token among `NAME=VALUE` assignments; "" if there is none."""
     for assignment in assignments:
         name, _, value = assignment.partition("=")
-        if name == TOKEN:
+        if name == TOKEN_VARIABLE:
             return value
     return ""
 
 
-PING = Source("engine.socket", _ping_socket)
-INFO = Source("engine.info", _engine_info)
-LOG = Source("engine.log", _engine_log)
-LOOPS = Source("engine.loops", _restart_loops)
-UNRESTARTED = Source("engine.unrestarted", _containers_without_restart)
-KEPT_PORTS = Source("engine.ports", _leaked_ports)
-BIG_LOGS = Source("engine.logs", _big_logs)
-CHAINS = Source("engine.firewall", _engine_chains)
-OTHER_CHAINS = Source("engine.firewall.other", _other_rule_set)
-BRIDGES = Source("engine.bridges", _bridge_networks)
-DNS_ANSWERS = Source("engine.dns", _probe_dns_servers)
-CLASSIC = Source("engine.port", _classic_port)
+PING = FactSource("engine.socket", _ping_socket)
+INFO = FactSource("engine.info", _engine_info)
+LOG = FactSource("engine.log", _engine_log)
+RESTART_LOOPS = FactSource("engine.loops", _restart_loops)
+UNRESTARTED = FactSource("engine.unrestarted", _containers_without_restart)
+LEAKED_PORTS = FactSource("engine.ports", _leaked_ports)
+BIG_LOGS = FactSource("engine.logs", _big_logs)
+CHAINS = FactSource("engine.firewall", _engine_chains)
+OTHER_CHAINS = FactSource("engine.firewall.other", _other_rule_set)
+BRIDGES = FactSource("engine.bridges", _bridge_networks)
+DNS_ANSWERS = FactSource("engine.dns", _probe_dns_servers)
+CLASSIC_PORT = FactSource("engine.port", _classic_port)
 SOURCES = (
     PING,
     INFO,
     LOG,
-    LOOPS,
+    RESTART_LOOPS,
     UNRESTARTED,
-    KEPT_PORTS,
+    LEAKED_PORTS,
     BIG_LOGS,
     CHAINS,
     OTHER_CHAINS,
     BRIDGES,
     DNS_ANSWERS,
-    CLASSIC,
+    CLASSIC_PORT,
 )

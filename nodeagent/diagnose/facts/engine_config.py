@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, since_boot_s
+from nodeagent.diagnose.facts import Context, FactSource, since_boot_s
 from nodeagent.errors import HostError
 from nodeagent.machine import dockerd_flags, json_text
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.dockerd_flags import VALIDATE_SINCE, version_of
-from nodeagent.machine.model import JsonObject, Word
+from nodeagent.machine.dockerd_flags import VALIDATE_SINCE, major_minor
+from nodeagent.machine.model import CommandWord, JsonObject
 from nodeagent.spec import engine_options
 from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT, Options
 from nodeagent.steps.swarm.mode import SWARM_STATE
@@ -70,7 +70,7 @@ def _options_file(context: Context) -> OptionsFile:
     if stat.is_directory:
         return {"state": "directory"}
     try:
-        file = decoded(context.text(path))
+        file = parse_daemon_json(context.read_text(path))
     except HostError as error:
         if not context.probes.is_root():
             raise
@@ -91,12 +91,12 @@ def _missing_files(context: Context, options: Options) -> list[str]:
         path = options.get(key)
         if not isinstance(path, str) or not path.startswith("/"):
             continue
-        if not context.has(path):
+        if not context.exists(path):
             missing.append(f"{key} {path}")
     return missing
 
 
-def decoded(text: str) -> OptionsFile:
+def parse_daemon_json(text: str) -> OptionsFile:
     """Return the options in a text, without secrets, and what is wrong with it as JSON.
 
     Unlike `engine_options.parse`, which refuses a file, this reads whatever any Engine accepts.
@@ -151,7 +151,7 @@ def mask_secrets(value: Any, key: str = "") -> Any:
 # -- the unit and the program
 
 
-class Flag(TypedDict):
+class DockerdFlag(TypedDict):
     """An option on the Engine's command line."""
 
     values: list[str]
@@ -161,14 +161,14 @@ class Flag(TypedDict):
 class EngineService(TypedDict):
     """How systemd starts the Engine."""
 
-    flags: dict[str, Flag]  # by their names in daemon.json
+    flags: dict[str, DockerdFlag]  # by their names in daemon.json
     drop_ins: list[str]
     environment_files: list[str]
     containerd: str  # the socket that it is configured to use; "" for none
     has_containerd: bool
 
 
-def _show_unit(context: Context) -> tuple[tuple[Word, ...], list[str], list[str]]:
+def _show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], list[str]]:
     """Return the command of docker.service, its drop-ins, and its environment files.
 
     The variables of these files are put into the command.
@@ -177,17 +177,19 @@ def _show_unit(context: Context) -> tuple[tuple[Word, ...], list[str], list[str]
     output = context.probes.run(
         "systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT
     )
-    values, environment_files = systemd.properties(output)
+    values, environment_files = systemd.parse_properties(output)
     drop_ins = values["DropInPaths"].split()
-    texts = {file: context.text(file) for file in (*drop_ins, *environment_files)}
-    return systemd.command(values, texts), drop_ins, environment_files
+    texts = {file: context.read_text(file) for file in (*drop_ins, *environment_files)}
+    return systemd.parse_exec_start(values, texts), drop_ins, environment_files
 
 
 def _engine_service(context: Context) -> EngineService:
     command, drop_ins, environment_files = _show_unit(context)
     flags = {}
-    for key, flag in engine_options.flags(command).items():
-        flags[key] = Flag(values=mask_secrets(list(flag.values), key), place=flag.place)
+    for key, flag in engine_options.parse_flags(command).items():
+        flags[key] = DockerdFlag(
+            values=mask_secrets(list(flag.values), key), place=flag.source_file
+        )
     containerd = ""
     has_containerd = True
     if "containerd" in flags:
@@ -214,13 +216,13 @@ class DockerdProgram(TypedDict):
 
 
 def _dockerd_program(context: Context) -> DockerdProgram:
-    program = next(filter(context.has, dockerd_flags.PROGRAMS), None)
+    program = next(filter(context.exists, dockerd_flags.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
     output = context.probes.version_output(str(program))
-    version = dockerd_flags.version_printed(output)
+    version = dockerd_flags.parse_version_output(output)
     has_consul = None
-    names_store = engine_options.names_store(context.text(paths.DAEMON_JSON))
+    names_store = engine_options.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = Dockerd().has_consul()
     refusal = _validation_error(context, program, version)
@@ -233,15 +235,15 @@ def _validation_error(context: Context, program: Path, version: str) -> str | No
     An Engine before 23.0 can validate only with the help of another file, and diagnose writes none.
     Only root can have it read the keys that daemon.json names.
     """
-    if not context.has(paths.DAEMON_JSON) or not context.probes.is_root():
+    if not context.exists(paths.DAEMON_JSON) or not context.probes.is_root():
         return None
-    if not version or version_of(version) < VALIDATE_SINCE:
+    if not version or major_minor(version) < VALIDATE_SINCE:
         return None
     if _runs_with_current_file(context):
         return ""
     try:
         command, _, _ = _show_unit(context)
-        validation = dockerd_flags.validation(program, command, paths.DAEMON_JSON)
+        validation = dockerd_flags.validate_command(program, command, paths.DAEMON_JSON)
         context.probes.run(*validation)
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time
@@ -260,13 +262,15 @@ def _runs_with_current_file(context: Context) -> bool:
     try:
         unit = context.unit(paths.ENGINE_UNIT)
         running_program = context.probes.stat(f"/proc/{unit.get('MainPID')}/exe")
-        record = engine_options.Record.parse(context.probes.read(str(paths.ENGINE_RECORD)))
+        record = engine_options.EngineOptionsRecord.parse(
+            context.probes.read(str(paths.ENGINE_RECORD))
+        )
     except (HostError, PermissionError, ValueError):
         return False
     if file is None or running_program is None or running_program.link.endswith(" (deleted)"):
         return False
     started_at = clock["now"] - clock["uptime_s"] + since_boot_s(unit, "ExecMainStart")
-    return bool(file.mtime_s < max(started_at - CLOCK_TOLERANCE_S, record.since))
+    return bool(file.mtime_s < max(started_at - CLOCK_TOLERANCE_S, record.confirmed_at))
 
 
 # -- what the agent applied
@@ -282,11 +286,17 @@ class AppliedOptions(TypedDict):
 
 def _applied_options(context: Context) -> AppliedOptions:
     try:
-        record = engine_options.Record.parse(context.probes.read(str(paths.ENGINE_RECORD)))
+        record = engine_options.EngineOptionsRecord.parse(
+            context.probes.read(str(paths.ENGINE_RECORD))
+        )
     except ValueError:  # the step `engine` reports it
         return {"options": {}, "since": 0.0, "is_busy": False}
-    is_busy = bool(record.trial) or context.has(paths.ENGINE_RESTART_PENDING)
-    return {"options": mask_secrets(record.options), "since": record.since, "is_busy": is_busy}
+    is_busy = bool(record.unconfirmed_digest) or context.exists(paths.ENGINE_RESTART_PENDING)
+    return {
+        "options": mask_secrets(record.options),
+        "since": record.confirmed_at,
+        "is_busy": is_busy,
+    }
 
 
 # -- the data-root
@@ -302,8 +312,8 @@ def data_root(context: Context) -> str:
     with contextlib.suppress(HostError):  # a full disk may be why systemd does not answer
         unit = context.units.get(paths.ENGINE_UNIT, {})
         start = unit.get("ExecStart", "")
-    command = [Word(word.rstrip(";"), place="") for word in start.split()]
-    daemon_json = context.text(paths.DAEMON_JSON)
+    command = [CommandWord(word.rstrip(";"), source_file="") for word in start.split()]
+    daemon_json = context.read_text(paths.DAEMON_JSON)
     root = engine_options.data_root(daemon_json, command)
     return str(root)
 
@@ -345,7 +355,7 @@ def _inspect_data_root(context: Context) -> DataRoot:
         "uid": stat.uid if stat else 0,
         "not_mounted": _missing_mount(context, root),
         "entries": len(context.probes.glob(f"{root}/*")),
-        "has_swarm": context.has(f"{root}/{SWARM_STATE}"),
+        "has_swarm": context.exists(f"{root}/{SWARM_STATE}"),
         "images": _count_images(context, root),
         "containers": len(context.probes.glob(f"{root}/containers/*")),
         "default_images": default_images,
@@ -366,10 +376,10 @@ def _count_images(context: Context, root: str) -> dict[str, int]:
 def _missing_mount(context: Context, root: str) -> str:
     """Return an fstab(5) mount point at or above `root` that is not mounted, or ""."""
     mount_points: list[str] = []
-    for line in context.text("/proc/mounts").splitlines():
+    for line in context.read_text("/proc/mounts").splitlines():
         _, mount_point, *_ = line.split()
         mount_points.append(mount_point)
-    for line in context.text("/etc/fstab").splitlines():
+    for line in context.read_text("/etc/fstab").splitlines():
         fields = line.split()
         if len(fields) < 4:
             continue
@@ -384,9 +394,9 @@ def _missing_mount(context: Context, root: str) -> str:
     return ""
 
 
-OPTIONS_FILE = Source("engine.file", _options_file)
-ENGINE_SERVICE = Source("engine.unit", _engine_service)
-PROGRAM = Source("engine.program", _dockerd_program)
-APPLIED = Source("engine.record", _applied_options)
-DATA_ROOT = Source("engine.root", _inspect_data_root)
-SOURCES = (OPTIONS_FILE, ENGINE_SERVICE, PROGRAM, APPLIED, DATA_ROOT)
+OPTIONS_FILE = FactSource("engine.file", _options_file)
+ENGINE_SERVICE = FactSource("engine.unit", _engine_service)
+PROGRAM = FactSource("engine.program", _dockerd_program)
+APPLIED_OPTIONS = FactSource("engine.record", _applied_options)
+DATA_ROOT = FactSource("engine.root", _inspect_data_root)
+SOURCES = (OPTIONS_FILE, ENGINE_SERVICE, PROGRAM, APPLIED_OPTIONS, DATA_ROOT)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypedDict, cast
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import systemd
@@ -115,23 +115,25 @@ def _is_low_on_space(space: FileSystem) -> bool:
 
 def _unmounted_disks(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
-    mount_points = systemd.places_of_mounts(Path(_containerd_root(context)))
+    mount_points = systemd.possible_mount_points(Path(_containerd_root(context)))
     try:
         if not context.is_active(data_disks.CONTAINERD_UNIT):  # or systemd does not answer
             return []
-        output = context.probes.run(*systemd.command_for_mounts(mount_points))
+        output = context.probes.run(*systemd.show_mounts_command(mount_points))
     except HostError:
         return []
-    mounts = systemd.read_mounts(mount_points, output)
+    mounts = systemd.parse_mounts(mount_points, output)
     return [
-        {"place": str(mount.place), "disk": mount.disk} for mount in mounts if not mount.is_mounted
+        {"place": str(mount.mount_point), "disk": mount.disk}
+        for mount in mounts
+        if not mount.is_mounted
     ]
 
 
 def _containerd_root(context: Context) -> str:
     """Return the directory in which containerd keeps images."""
-    config = context.text(data_disks.CONTAINERD_CONFIG)
-    return str(data_disks.root_of_containerd(config))
+    config = context.read_text(data_disks.CONTAINERD_CONFIG)
+    return str(data_disks.parse_containerd_root(config))
 
 
 def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
@@ -184,7 +186,9 @@ def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile |
     """Return None for a file that has another name, or was closed meanwhile."""
     pid = int(descriptor.split("/")[2])
     space = context.probes.space(descriptor)
-    flags = re.search(r"^flags:\s+(\d+)", context.text(descriptor.replace("fd", "fdinfo")), re.M)
+    flags = re.search(
+        r"^flags:\s+(\d+)", context.read_text(descriptor.replace("fd", "fdinfo")), re.M
+    )
     if space is None or flags is None:
         return None
     output = context.probes.run("stat", "-L", "-c", "%h %i %b %B", descriptor)
@@ -197,13 +201,13 @@ def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile |
         "disk_bytes": space.size_bytes,
         "inode": inode,
         "pid": pid,
-        "program": context.text(f"/proc/{pid}/comm").strip(),
+        "program": context.read_text(f"/proc/{pid}/comm").strip(),
         "descriptor": descriptor,
         "is_log": int(flags[1], 8) & os.O_ACCMODE == os.O_WRONLY,
     }
 
 
-class Kill(TypedDict):
+class OomKill(TypedDict):
     """A program that the kernel's OOM killer has killed."""
 
     at: float  # in s since 1970
@@ -215,7 +219,7 @@ class Kill(TypedDict):
 class Memory(TypedDict):
     total_kib: int
     available_kib: int
-    killed: list[Kill]  # since boot, oldest first
+    killed: list[OomKill]  # since boot, oldest first
 
 
 def _memory_facts(context: Context) -> Memory:
@@ -223,8 +227,8 @@ def _memory_facts(context: Context) -> Memory:
 
     The kernel counts its kills. The journal, which takes longer, is only read if there are any.
     """
-    meminfo = context.text("/proc/meminfo")
-    vmstat = context.text("/proc/vmstat")
+    meminfo = context.read_text("/proc/meminfo")
+    vmstat = context.read_text("/proc/vmstat")
     sizes = dict(re.findall(r"^(\w+):\s+(\d+) kB", meminfo, re.M))
     kills = re.search(r"^oom_kill (\d+)", vmstat, re.M)
     killed = []
@@ -239,7 +243,7 @@ def _memory_facts(context: Context) -> Memory:
     }
 
 
-def _parse_oom_kills(journal: list[str]) -> list[Kill]:
+def _parse_oom_kills(journal: list[str]) -> list[OomKill]:
     """Return the OOM kills in lines of the kernel's journal."""
     limits = {pid: (kind, cgroup) for kind, cgroup, pid in OOM_LIMIT.findall("\n".join(journal))}
     kills = []
@@ -252,7 +256,7 @@ def _parse_oom_kills(journal: list[str]) -> list[Kill]:
         units = re.findall(r"([^/]+\.service)", cgroup) or [""]
         at = float(line.split()[0])
         is_machine = constraint != "CONSTRAINT_MEMCG"
-        kills.append(Kill(at=at, program=program, unit=units[-1], is_machine=is_machine))
+        kills.append(OomKill(at=at, program=program, unit=units[-1], is_machine=is_machine))
     return kills
 
 
@@ -318,7 +322,7 @@ def _machine_names(context: Context) -> MachineNames:
 
     def text(path: object) -> str:
         try:
-            return context.text(path).strip()
+            return context.read_text(path).strip()
         except HostError:
             return ""
 
@@ -341,19 +345,19 @@ class KernelFacts(TypedDict):
 
 
 def _kernel_facts(context: Context) -> KernelFacts:
-    release = context.text("/proc/sys/kernel/osrelease").strip()
+    release = context.read_text("/proc/sys/kernel/osrelease").strip()
     modules_root = "/lib/modules"
-    if not context.has(modules_root) and context.has("/usr/lib/modules"):
+    if not context.exists(modules_root) and context.exists("/usr/lib/modules"):
         modules_root = "/usr/lib/modules"
     modules_directory = f"{modules_root}/{release}"
-    module_lines = context.text("/proc/modules").splitlines()
+    module_lines = context.read_text("/proc/modules").splitlines()
     loaded = {line.split()[0] for line in module_lines}
-    cgroups = re.findall(r"^\S+ \S+ cgroup2? ", context.text("/proc/mounts"), re.M)
+    cgroups = re.findall(r"^\S+ \S+ cgroup2? ", context.read_text("/proc/mounts"), re.M)
     return {
         "release": release,
-        "is_container": any(context.has(marker) for marker in kernel.CONTAINER_MARKS),
+        "is_container": any(context.exists(marker) for marker in kernel.CONTAINER_MARKERS),
         "is_modular": bool(loaded),
-        "has_modules": context.has(modules_directory),
+        "has_modules": context.exists(modules_directory),
         "modules": _module_states(context, modules_directory, loaded),
         "refused": _blacklisted_modules(context),
         "cgroups": len(cgroups),
@@ -367,7 +371,7 @@ def _module_states(context: Context, directory: str, loaded: set[str]) -> dict[s
     states = {}
     for name in MODULES:
         file = re.compile(rf"/{name.replace('_', '[_-]')}\.ko")
-        if name in loaded or context.has(f"/sys/module/{name}"):
+        if name in loaded or context.exists(f"/sys/module/{name}"):
             states[name] = "loaded"
         elif file.search(built_in):
             states[name] = "built in"
@@ -386,7 +390,7 @@ def _blacklisted_modules(context: Context) -> dict[str, list[str]]:
     )
     refused = {}
     for path in configs:
-        for refusal in MODULE_BLACKLISTING.finditer(context.text(path)):
+        for refusal in MODULE_BLACKLISTING.finditer(context.read_text(path)):
             written_name = refusal[1] or refusal[2]
             name = written_name.replace("-", "_")
             if name in MODULES:
@@ -399,24 +403,24 @@ def _kernel_settings(context: Context) -> dict[str, int]:
     """Return the kernel's settings, and how full its tables are, as far as this kernel has them."""
     numbers = {}
     for name, path in SYSCTLS.items():
-        text = context.text(f"/proc/sys/{path}").strip()
+        text = context.read_text(f"/proc/sys/{path}").strip()
         if text.isdigit():
             numbers[name] = int(text)
-    open_files = context.text("/proc/sys/fs/file-nr").split()  # in use, unused, limit
+    open_files = context.read_text("/proc/sys/fs/file-nr").split()  # in use, unused, limit
     if len(open_files) == 3:
         numbers["files"] = int(open_files[0])
         numbers["files_max"] = int(open_files[2])
-    tasks = re.search(r"/(\d+) ", context.text("/proc/loadavg"))  # running/all
+    tasks = re.search(r"/(\d+) ", context.read_text("/proc/loadavg"))  # running/all
     if tasks:
         numbers["tasks"] = int(tasks[1])
     return numbers
 
 
-DISKS = Source("host.disks", _disk_facts)
-DELETED = Source("host.deleted", _open_deleted_files)
-MEMORY = Source("host.memory", _memory_facts)
-TIME_BOUNDS = Source("host.clock", _time_bounds)
-MACHINE = Source("host.identity", _machine_names)
-KERNEL = Source("host.kernel", _kernel_facts)
-SETTINGS = Source("host.settings", _kernel_settings)
-SOURCES = (DISKS, DELETED, MEMORY, TIME_BOUNDS, MACHINE, KERNEL, SETTINGS)
+DISKS = FactSource("host.disks", _disk_facts)
+DELETED_FILES = FactSource("host.deleted", _open_deleted_files)
+MEMORY = FactSource("host.memory", _memory_facts)
+TIME_BOUNDS = FactSource("host.clock", _time_bounds)
+MACHINE_NAMES = FactSource("host.identity", _machine_names)
+KERNEL = FactSource("host.kernel", _kernel_facts)
+KERNEL_SETTINGS = FactSource("host.settings", _kernel_settings)
+SOURCES = (DISKS, DELETED_FILES, MEMORY, TIME_BOUNDS, MACHINE_NAMES, KERNEL, KERNEL_SETTINGS)

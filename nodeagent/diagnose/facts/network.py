@@ -17,8 +17,8 @@ from functools import partial
 from typing import TypedDict, TypeVar, cast
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object, retry_on_timeout
-from nodeagent.diagnose.facts.consul_cluster import Asker
+from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, retry_on_timeout
+from nodeagent.diagnose.facts.consul_cluster import ConsulReader
 from nodeagent.diagnose.facts.engine import networks_with_driver
 from nodeagent.errors import HostError
 from nodeagent.machine import consul_api
@@ -26,7 +26,12 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.spec.address import NoAddress, cluster_address
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.resolv_conf import MAX_SERVERS, STUB_SERVERS, asks_resolved, servers_in
+from nodeagent.steps.node.resolv_conf import (
+    MAX_SERVERS,
+    STUB_SERVERS,
+    is_resolved_configured,
+    parse_nameservers,
+)
 
 T = TypeVar("T")
 TcpEndpoint = tuple[str, int]  # an address and a TCP port
@@ -59,7 +64,7 @@ IPV4 = re.compile(r"[\d.]+")  # as opposed to a name, in the spec's `join`
 IPTABLES_TABLES = ("filter", "nat", "mangle")  # of nftables, which iptables-nft keeps there
 
 
-class Card(TypedDict):
+class InterfaceFacts(TypedDict):
     """A network interface."""
 
     addresses: list[str]  # `10.0.0.1/16`
@@ -69,7 +74,7 @@ class Card(TypedDict):
 
 
 class NetworkInterfaces(TypedDict):
-    cards: dict[str, Card]
+    cards: dict[str, InterfaceFacts]
     address: str  # this node's address in the cluster
     problem: str  # why it has none: the spec's `address` matches several here, or none
 
@@ -78,12 +83,12 @@ def _interfaces(context: Context) -> NetworkInterfaces:
     interfaces = {}
     for name, interface in context.probes.interfaces().items():
         state = context.probes.read(f"/sys/class/net/{name}/operstate") or "unknown"
-        interfaces[name] = cast(Card, {**interface, "state": state.strip()})
+        interfaces[name] = cast(InterfaceFacts, {**interface, "state": state.strip()})
     address, problem = _own_address(context)
     return {"cards": interfaces, "address": address, "problem": problem}
 
 
-def addresses_of(interfaces: NetworkInterfaces | None) -> list[str]:
+def interface_addresses(interfaces: NetworkInterfaces | None) -> list[str]:
     """Return the addresses of all interfaces, without prefix lengths."""
     listed = (
         [interface["addresses"] for interface in interfaces["cards"].values()] if interfaces else []
@@ -116,7 +121,7 @@ class Routes(TypedDict):
 
 def _routes(context: Context) -> Routes:
     """Return the kernel's main routing table (proc_pid_net(5)) and the overlays' subnets."""
-    lines = context.text("/proc/net/route").splitlines()
+    lines = context.read_text("/proc/net/route").splitlines()
     routes = [_parse_route(line) for line in lines[1:]]  # after the heading
     return {"routes": routes, "overlays": _overlay_subnets(context)}
 
@@ -154,7 +159,7 @@ def _overlay_subnets(context: Context) -> dict[str, str]:
     return names
 
 
-class Listener(TypedDict):
+class PortListener(TypedDict):
     protocol: str
     address: str
     port: int
@@ -163,14 +168,14 @@ class Listener(TypedDict):
     unit: str
 
 
-def _port_listeners(context: Context) -> list[Listener]:
+def _port_listeners(context: Context) -> list[PortListener]:
     """Return the listeners on the ports that this node needs, each with its unit."""
     probes = context.probes
     listeners = []
     for listener in probes.listeners():
         if listener["port"] in PORTS:
             unit = _unit_of_process(probes, listener["pid"])
-            listeners.append(cast(Listener, {**listener, "unit": unit}))
+            listeners.append(cast(PortListener, {**listener, "unit": unit}))
     return listeners
 
 
@@ -193,14 +198,14 @@ class Firewall(TypedDict):
 
 def _firewall(context: Context) -> Firewall:
     """Return the iptables and nftables rules that filter this machine's own traffic."""
-    ufw_settings = context.text("/etc/ufw/ufw.conf")
-    has_legacy = "filter" in context.text("/proc/net/ip_tables_names").split()
+    ufw_settings = context.read_text("/etc/ufw/ufw.conf")
+    has_legacy = "filter" in context.read_text("/proc/net/ip_tables_names").split()
     return {
         "iptables": _iptables_rules(context, "iptables-save"),
         "legacy": _iptables_rules(context, "iptables-legacy-save") if has_legacy else [],
         "nft": _limit_per_chain(_nft_objects(context), _nft_chain),
         "has_ufw": "ENABLED=yes" in ufw_settings,
-        "has_firewalld": context.has("/run/firewalld"),
+        "has_firewalld": context.exists("/run/firewalld"),
     }
 
 
@@ -215,7 +220,7 @@ def _nft_objects(context: Context) -> list[JsonObject]:
     if not context.probes.glob("/usr/sbin/nft"):
         return []
     ruleset = _output_if_installed(context.probes, "nft -j list ruleset")
-    nft_objects = as_object(ruleset).get("nftables", [])
+    nft_objects = parse_json_object(ruleset).get("nftables", [])
     return [nft_object for nft_object in nft_objects if _is_only_in_nft(nft_object)]
 
 
@@ -254,7 +259,7 @@ def _iptables_chain(line: str) -> str:
     return " ".join(words[:2])
 
 
-def nft_row(nft_object: JsonObject) -> JsonObject:
+def nft_chain_or_rule(nft_object: JsonObject) -> JsonObject:
     """Return the chain or the rule in an object of libnftables-json(5); {} if it has neither."""
     for kind in ("chain", "rule"):
         chain_or_rule: JsonObject = nft_object.get(kind) or {}
@@ -265,7 +270,7 @@ def nft_row(nft_object: JsonObject) -> JsonObject:
 
 def _is_only_in_nft(nft_object: JsonObject) -> bool:
     """Whether it is an IPv4 chain or rule, and in none of iptables' own tables."""
-    chain_or_rule = nft_row(nft_object)
+    chain_or_rule = nft_chain_or_rule(nft_object)
     family = chain_or_rule.get("family")
     if family == "ip":
         return chain_or_rule.get("table") not in IPTABLES_TABLES
@@ -274,7 +279,7 @@ def _is_only_in_nft(nft_object: JsonObject) -> bool:
 
 def _nft_chain(nft_object: JsonObject) -> str:
     """Return a key that is the same for all rules of one chain."""
-    chain_or_rule = nft_row(nft_object)
+    chain_or_rule = nft_chain_or_rule(nft_object)
     common_keys = ("family", "table", "chain", "name")
     values = [chain_or_rule.get(key) for key in common_keys]
     return str(values)
@@ -344,7 +349,7 @@ def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
     While Consul is down they come from its serf snapshot, which can be minutes old: the line that
     Consul appended last is buffered until the next one.
     """
-    members, _ = Asker(context.probes).ask("agent/members", "recovery")
+    members, _ = ConsulReader(context.probes).get("agent/members", "recovery")
     if members is None:
         return _members_in_serf_snapshot(context), []
     by_status: dict[str, list[str]] = {"alive": [], "failed": []}
@@ -357,7 +362,7 @@ def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
 def _members_in_serf_snapshot(context: Context) -> list[str]:
     """Return those that were alive, by serf's lines `alive: NAME IP:PORT`, `not-alive: NAME`."""
     addresses: dict[str, str] = {}
-    for line in context.text(SERF_SNAPSHOT).splitlines():
+    for line in context.read_text(SERF_SNAPSHOT).splitlines():
         event, _, member = line.partition(": ")
         name, _, endpoint = member.partition(" ")
         address, _, _port = endpoint.rpartition(":")
@@ -381,7 +386,7 @@ def _probe_concurrently(probe: Callable[[T], str], targets: Sequence[T]) -> dict
 def _neighbours(context: Context) -> dict[str, bool]:
     """Return whether each address in the ARP table has been resolved, proc_pid_net(5)."""
     neighbours = {}
-    lines = context.text("/proc/net/arp").splitlines()
+    lines = context.read_text("/proc/net/arp").splitlines()
     for line in lines[1:]:  # after the heading
         address, _, flags, *_ = line.split()
         is_complete = int(flags, 16) & ATF_COM
@@ -389,7 +394,7 @@ def _neighbours(context: Context) -> dict[str, bool]:
     return neighbours
 
 
-class Resolver(TypedDict):
+class ResolverFacts(TypedDict):
     """The name servers that this machine uses, and whether they answer."""
 
     has_file: bool  # resolv.conf
@@ -400,18 +405,18 @@ class Resolver(TypedDict):
     answers: dict[str, str]
 
 
-def _resolver_facts(context: Context) -> Resolver:
+def _resolver_facts(context: Context) -> ResolverFacts:
     probes = context.probes
     resolv_conf = probes.read(str(dns.RESOLV_CONF))
-    servers = servers_in(resolv_conf)
-    is_resolved = asks_resolved(
-        has_stub=context.has(dns.STUB),
+    servers = parse_nameservers(resolv_conf)
+    is_resolved = is_resolved_configured(
+        has_stub=context.exists(dns.STUB_RESOLV_CONF),
         resolv_conf=resolv_conf,
         nsswitch=probes.read(str(dns.NSSWITCH)),
     )
     upstreams = servers
     if is_resolved:
-        upstreams = servers_in(probes.read(UPSTREAM_RESOLV_CONF))
+        upstreams = parse_nameservers(probes.read(UPSTREAM_RESOLV_CONF))
     return {
         "has_file": resolv_conf is not None,
         "is_dangling": resolv_conf is None and bool(probes.glob(str(dns.RESOLV_CONF))),
@@ -436,16 +441,16 @@ def _servers_to_query(servers: Iterable[str]) -> list[str]:
 
 def _probe_dns_server(probes: Probes, server: str) -> str:
     """Query the root's NS records; return `answers` for any response, else why there was none."""
-    answer = retry_on_timeout(probes.ask_dns, server, 53, ".", "NS")
+    answer = retry_on_timeout(probes.query_dns, server, 53, ".", "NS")
     if answer in ("timeout", "refused", "unreachable") or answer.startswith("[Errno"):
         return answer
     return "answers"
 
 
-CARDS = Source("net.cards", _interfaces)
-ROUTES = Source("net.routes", _routes)
-LISTENERS = Source("net.ports", _port_listeners)
-FIREWALL = Source("net.firewall", _firewall)
-PEERS = Source("net.peers", _probe_peers)
-RESOLVER = Source("net.dns", _resolver_facts)
-SOURCES = (CARDS, ROUTES, LISTENERS, FIREWALL, PEERS, RESOLVER)
+INTERFACES = FactSource("net.cards", _interfaces)
+ROUTES = FactSource("net.routes", _routes)
+LISTENERS = FactSource("net.ports", _port_listeners)
+FIREWALL = FactSource("net.firewall", _firewall)
+PEERS = FactSource("net.peers", _probe_peers)
+RESOLVER = FactSource("net.dns", _resolver_facts)
+SOURCES = (INTERFACES, ROUTES, LISTENERS, FIREWALL, PEERS, RESOLVER)

@@ -14,7 +14,7 @@ from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import NamedTuple
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import DEEP_TIMEOUT_S, Context, Source, map_concurrently
+from nodeagent.diagnose.facts import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
@@ -180,4 +180,4 @@ def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bo
     return ", 0 received" not in report
 
 
-SOURCES = (Source("swarm.overlay", _probe_overlays, is_slow=True),)
+SOURCES = (FactSource("swarm.overlay", _probe_overlays, is_slow=True),)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import Context, FactSource
 
 DPKG = "/usr/bin/dpkg"
 # Debian's, Ubuntu's and Docker's packages of what a node runs. Those that are not installed have no
@@ -36,20 +36,22 @@ class Packages(TypedDict):
     unfinished: list[str]  # packages whose installation was interrupted, needed or not
 
 
-NOTHING = Packages(missing={}, unfinished=[])
+NO_PROBLEMS = Packages(missing={}, unfinished=[])
 
 
 def _check_packages(context: Context) -> Packages:
-    if not context.has(DPKG):
-        return NOTHING
+    if not context.exists(DPKG):
+        return NO_PROBLEMS
     missing: dict[str, list[str]] = {}
     for package in NEEDED_PACKAGES:
-        files = context.text(f"/var/lib/dpkg/info/{package}.list").split("\n")
+        files = context.read_text(f"/var/lib/dpkg/info/{package}.list").split("\n")
         if files == [""]:
             continue
         files.append(ALTERNATIVES_LINKS.get(package, ""))
         gone = [
-            path for path in files if path.startswith(PROGRAM_DIRECTORIES) and not context.has(path)
+            path
+            for path in files
+            if path.startswith(PROGRAM_DIRECTORIES) and not context.exists(path)
         ]
         if gone:
             missing[package] = gone
@@ -61,5 +63,5 @@ def _check_packages(context: Context) -> Packages:
     return {"missing": missing, "unfinished": unfinished}
 
 
-PACKAGES = Source("packages", _check_packages)
+PACKAGES = FactSource("packages", _check_packages)
 SOURCES = (PACKAGES,)

@@ -11,7 +11,13 @@ from typing import Any, TypedDict, cast
 
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.diagnose.facts import Context, Source, UnitProperties, as_object, since_boot_s
+from nodeagent.diagnose.facts import (
+    Context,
+    FactSource,
+    UnitProperties,
+    parse_json_object,
+    since_boot_s,
+)
 from nodeagent.errors import HostError, SpecError
 
 # Units that a node needs, and that take a while to start.
@@ -72,7 +78,7 @@ class StartupProgress(TypedDict):
 
 
 def _spec_facts(context: Context) -> SpecFacts:
-    if not context.has(paths.SPEC):
+    if not context.exists(paths.SPEC):
         return {"problem": f"{paths.SPEC} is not there", "is_missing": True}
     try:
         spec = context.load_spec()
@@ -96,12 +102,12 @@ def _spec_facts(context: Context) -> SpecFacts:
 
 def _agent_status(context: Context) -> AgentStatus:
     """Return the agent's last status since boot; {} if it has written none."""
-    return cast("AgentStatus", as_object(context.text(paths.STATUS)))
+    return cast("AgentStatus", parse_json_object(context.read_text(paths.STATUS)))
 
 
 def _backup_summary(context: Context) -> str:
     """Return what the agent has last heard of the cluster's backups, for `Summary.parse`."""
-    return context.text(paths.BACKUP_SUMMARY)
+    return context.read_text(paths.BACKUP_SUMMARY)
 
 
 def _clock_facts(context: Context) -> ClockFacts:
@@ -117,7 +123,7 @@ def _startup_progress(context: Context) -> StartupProgress:
     status = _agent_status(context)
     clock = _clock_facts(context)
     is_blocked_or_paused = status.get("state") in ("blocked", "paused")
-    if is_blocked_or_paused or context.has(paths.PAUSED):
+    if is_blocked_or_paused or context.exists(paths.PAUSED):
         return {"is_coming_up": False, "waits_for": ""}
     try:
         agent = context.unit(paths.AGENT_UNIT)
@@ -200,20 +206,20 @@ def _what_starts_agent(context: Context, agent: UnitProperties, up_s: float) -> 
 
     if state == "failed" or agent.get("LoadState") == "masked":
         return ""
-    if up_s >= CLOUD_INIT_GRACE_S or context.has(paths.CLOUD_INIT_RESULT):
+    if up_s >= CLOUD_INIT_GRACE_S or context.exists(paths.CLOUD_INIT_RESULT):
         return ""
-    if context.has(paths.CLOUD_INIT_ENABLED):
+    if context.exists(paths.CLOUD_INIT_ENABLED):
         return "cloud-init, which is at work"
     return ""
 
 
-RUN = Source("run", lambda context: {"is_root": context.probes.is_root()})
-HOST_NAME = Source("host.name", lambda context: context.probes.hostname())
-CLOCK = Source("clock", _clock_facts)
-UNITS = Source("units", lambda context: context.units)
-SPEC = Source("spec", _spec_facts)
-MODE = Source("mode", lambda context: context.mode)
-STATUS = Source("status", _agent_status)
-BACKUPS = Source("backups", _backup_summary)
-PROGRESS = Source("progress", _startup_progress)
+RUN = FactSource("run", lambda context: {"is_root": context.probes.is_root()})
+HOST_NAME = FactSource("host.name", lambda context: context.probes.hostname())
+CLOCK = FactSource("clock", _clock_facts)
+UNITS = FactSource("units", lambda context: context.units)
+SPEC = FactSource("spec", _spec_facts)
+MODE = FactSource("mode", lambda context: context.mode)
+STATUS = FactSource("status", _agent_status)
+BACKUPS = FactSource("backups", _backup_summary)
+PROGRESS = FactSource("progress", _startup_progress)
 SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, BACKUPS, PROGRESS)

@@ -12,10 +12,10 @@ from ipaddress import IPv4Address, IPv4Interface
 
 from nodeagent.diagnose.baseline import capture_firewall
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.consul_cluster import Asker
+from nodeagent.diagnose.facts.consul_cluster import ConsulReader
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Interface
-from nodeagent.machine.probe_protocol import Stage, Way
+from nodeagent.machine.probe_protocol import NetworkPath, NetworkSetup
 
 MAX_ROUTES = 20  # each blocked route costs a full timeout
 # The Engine's DNAT rule: the published address and port, then the container's address and port.
@@ -53,22 +53,24 @@ def _interface_for_address(context: Context, address: str) -> Interface | None:
 
 def routes_to_probe(
     context: Context, own_address: str, titles: Mapping[str, str]
-) -> dict[str, Way]:
+) -> dict[str, NetworkPath]:
     """Return the routes to probe, by probe name; `titles` names each published port's container."""
     routes = {}
-    rules = context.once(_firewall_rules).get("iptables-restore", "")
+    rules = context.cached(_firewall_rules).get("iptables-restore", "")
     for published_at, port, address, container_port in _DNAT_RULE.findall(rules):
         bridge = _interface_for_address(context, address)
         if bridge is not None and published_at in ("", own_address):
             publisher = titles.get(port, "the Swarm")
-            routes[f"port {port} of {publisher}, for other machines"] = Way(
+            routes[f"port {port} of {publisher}, for other machines"] = NetworkPath(
                 bridge.name, address, int(container_port), int(port)
             )
-            routes[f"the way out of {bridge.name}"] = Way(bridge.name, address)
+            routes[f"the way out of {bridge.name}"] = NetworkPath(bridge.name, address)
     return routes if own_address != "127.0.0.1" else {}
 
 
-def probe_routes(context: Context, own_address: str, due: Mapping[str, Way]) -> dict[str, str]:
+def probe_routes(
+    context: Context, own_address: str, due: Mapping[str, NetworkPath]
+) -> dict[str, str]:
     """Return the error of each route, or ""; {} if the firewall's rules cannot be copied."""
     interface = next(
         each for each in context.addresses if each.address.startswith(f"{own_address}/")
@@ -78,17 +80,17 @@ def probe_routes(context: Context, own_address: str, due: Mapping[str, Way]) -> 
     bridges = {each.name: each.address for each in context.addresses if each.name in used}
     settings = ["net/ipv4/ip_forward"]
     settings += [f"net/ipv4/conf/{name}/forwarding" for name in (interface.name, *bridges)]
-    network = Stage(
-        card=interface.name,
+    network = NetworkSetup(
+        interface=interface.name,
         address=interface.address,
-        outsider=_remote_address(context, own_address),
+        remote_address=_remote_address(context, own_address),
         bridges=bridges,
-        settings={name: context.text(f"/proc/sys/{name}") for name in settings},
-        rules=context.once(_firewall_rules),
-        ways=list(probed.values()),
+        settings={name: context.read_text(f"/proc/sys/{name}") for name in settings},
+        rules=context.cached(_firewall_rules),
+        paths=list(probed.values()),
     )
     try:
-        errors = context.probes.rehearse(network)
+        errors = context.probes.probe_paths(network)
     except HostError:  # a rule refers to something that was not copied, such as an ipset(8)
         return {}
     results = {}
@@ -100,13 +102,13 @@ def probe_routes(context: Context, own_address: str, due: Mapping[str, Way]) -> 
     return results
 
 
-def _routing_error(context: Context, network: Stage, route: Way) -> str:
+def _routing_error(context: Context, network: NetworkSetup, route: NetworkPath) -> str:
     """Return the error if the kernel would misroute a route's first packet, else "".
 
     The kernel is asked because the test namespace has none of the machine's routing tables.
     """
-    source, destination = route.address, network.outsider
-    in_interface, out_interface = route.bridge, network.card
+    source, destination = route.address, network.remote_address
+    in_interface, out_interface = route.bridge, network.interface
     if route.port:  # inbound
         source, destination = destination, source
         in_interface, out_interface = out_interface, in_interface
@@ -120,14 +122,15 @@ def _routing_error(context: Context, network: Stage, route: Way) -> str:
     return "" if f" dev {out_interface} " in answer else f"{' '.join(command)}: {answer}"
 
 
-def _describe_route(network: Stage, route: Way) -> str:
+def _describe_route(network: NetworkSetup, route: NetworkPath) -> str:
     if route.port:
-        return f"from {network.outsider} to {route.address}:{route.inside} on {route.bridge}"
-    return f"from {route.address} to {network.outsider}"
+        endpoint = f"{route.address}:{route.container_port}"
+        return f"from {network.remote_address} to {endpoint} on {route.bridge}"
+    return f"from {route.address} to {network.remote_address}"
 
 
 def _remote_address(context: Context, own_address: str) -> str:
     """Return another node's address; if there is none, a neighbouring address in the subnet."""
-    members, _ = Asker(context.probes).ask("agent/members", "recovery")
+    members, _ = ConsulReader(context.probes).get("agent/members", "recovery")
     others = {str(member.get("Addr")) for member in members or ()} - {own_address}
     return min(others, default=str(IPv4Address(int(IPv4Address(own_address)) ^ 2)))

@@ -12,14 +12,14 @@ from functools import partial
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.engine import query_engine
 from nodeagent.diagnose.facts.overlay import NAMESPACES
 from nodeagent.diagnose.facts.swarm import SWARM_NODES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.overlay_fdb import parse_endpoints
-from nodeagent.machine.stored_containers import time_of
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.stored_containers import parse_timestamp
+from nodeagent.machine.versions import version_numbers
 
 KNOWN_AFTER_S = 60.0  # a new task's name takes time to spread; Engines sync every 30 s
 _DESIRED_RUNNING = urllib.parse.quote(json.dumps({"desired-state": ["running"]}))
@@ -35,7 +35,7 @@ class UnknownTask(TypedDict):
 def _unknown_tasks(context: Context) -> list[UnknownTask]:
     if context.mode != "native" or not context.is_active(paths.ENGINE_UNIT):
         return []
-    if not (29,) <= numbers(_query_engine(context, "/version")["Version"]) < (29, 8):
+    if not (29,) <= version_numbers(_query_engine(context, "/version")["Version"]) < (29, 8):
         return []
     nodes = SWARM_NODES.read(context)
     ready = {node["id"]: node["name"] for node in nodes if node["state"] == "ready"}
@@ -46,7 +46,7 @@ def _unknown_tasks(context: Context) -> list[UnknownTask]:
     for task in _query_engine(context, f"/tasks?filters={_DESIRED_RUNNING}"):
         status = task["Status"]
         has_run_long_enough = (
-            status["State"] == "running" and time_of(status["Timestamp"]) < began_before
+            status["State"] == "running" and parse_timestamp(status["Timestamp"]) < began_before
         )
         if has_run_long_enough and task.get("ServiceID") and task.get("NodeID") in ready:
             tasks.append(task)
@@ -93,5 +93,5 @@ def _known_addresses(context: Context, network_id: str) -> set[str]:
     )
 
 
-UNKNOWN_TASKS = Source("swarm.names", _unknown_tasks, is_slow=True)
+UNKNOWN_TASKS = FactSource("swarm.names", _unknown_tasks, is_slow=True)
 SOURCES = (UNKNOWN_TASKS,)

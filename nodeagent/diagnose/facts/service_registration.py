@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.engine_config import data_root
-from nodeagent.features.services.container_services import offer_of
-from nodeagent.machine.published_containers import FILE, read
+from nodeagent.features.services.container_services import derive_services
+from nodeagent.machine.published_containers import CONFIG_FILE, parse_container
 
 
 class ExpectedServices(TypedDict, total=False):
@@ -33,17 +33,17 @@ def _expected_services(context: Context) -> ExpectedServices:
     change_times = [directory.mtime_s] if directory else []
     services: dict[str, str] = {}
     complaints: list[str] = []
-    for path in probes.glob(f"{containers_directory}/*/{FILE}"):
+    for path in probes.glob(f"{containers_directory}/*/{CONFIG_FILE}"):
         file = probes.stat(path)
         change_times.append(file.mtime_s if file else now)
         try:
-            container = read(context.text(path))
+            container = parse_container(context.read_text(path))
         except (ValueError, KeyError, TypeError, AttributeError):  # the Engine's problem
             continue
-        if container and container.id in context.text(f"/proc/{container.pid}/cgroup"):
-            offer = offer_of(container, context.spec.address)
+        if container and container.id in context.read_text(f"/proc/{container.pid}/cgroup"):
+            offer = derive_services(container, context.spec.address)
             services |= {service.id: service.name for service in offer.services}
-            complaints += offer.complaints
+            complaints += offer.warnings
     return {
         "services": services,
         "complaints": complaints,
@@ -51,5 +51,5 @@ def _expected_services(context: Context) -> ExpectedServices:
     }
 
 
-OFFERS = Source("containers", _expected_services)
-SOURCES = (OFFERS,)
+EXPECTED_SERVICES = FactSource("containers", _expected_services)
+SOURCES = (EXPECTED_SERVICES,)

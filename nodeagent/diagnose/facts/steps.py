@@ -12,14 +12,14 @@ from typing import TypedDict, cast
 
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.diagnose.facts import TOTAL_TIMEOUT_S, Context, Source
+from nodeagent.diagnose.facts import TOTAL_TIMEOUT_S, Context, FactSource
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import JsonObject
 
 STEPS_TIMEOUT_S = TOTAL_TIMEOUT_S - 0.2  # so that the results of the other steps are not lost
 
 
-class StepRow(TypedDict, total=False):
+class StepFacts(TypedDict, total=False):
     """A step's result: see StepResult in converge/cycle.py."""
 
     name: str
@@ -32,7 +32,7 @@ class StepRow(TypedDict, total=False):
     subject: str
 
 
-def _step_results(context: Context) -> list[StepRow]:
+def _step_results(context: Context) -> list[StepFacts]:
     """Return the steps' results, in their order.
 
     The states are those of a paused node (converge/cycle.py): nothing is changed, and a step with
@@ -44,7 +44,7 @@ def _step_results(context: Context) -> list[StepRow]:
         raise HostError("ask", "the steps", "they are on another machine")
     if not context.probes.is_root():
         raise PermissionError(1, "", "the steps")
-    if not context.has(paths.SPEC):
+    if not context.exists(paths.SPEC):
         return []
 
     reported: list[JsonObject] = []
@@ -61,7 +61,7 @@ def _step_results(context: Context) -> list[StepRow]:
     # A daemon thread, because a step may wait for longer than this command is to take.
     thread = threading.Thread(target=query, name="ask-steps", daemon=True)
     thread.start()
-    limit_s = STEPS_TIMEOUT_S * context.probes.patience
+    limit_s = STEPS_TIMEOUT_S * context.probes.timeout_factor
     thread.join(limit_s)
     if errors:
         raise errors[0]
@@ -73,5 +73,5 @@ def _step_results(context: Context) -> list[StepRow]:
     return results
 
 
-STEPS = Source("steps", _step_results)
+STEPS = FactSource("steps", _step_results)
 SOURCES = (STEPS,)

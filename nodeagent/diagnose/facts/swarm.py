@@ -10,18 +10,18 @@ from __future__ import annotations
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, as_object
-from nodeagent.diagnose.facts.consul_cluster import Asker
+from nodeagent.diagnose.facts import Context, FactSource, parse_json_object
+from nodeagent.diagnose.facts.consul_cluster import ConsulReader
 from nodeagent.diagnose.facts.engine_config import data_root
-from nodeagent.diagnose.facts.units import process
+from nodeagent.diagnose.facts.units import read_process
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters.engine_responses import swarm_node
+from nodeagent.machine.adapters.engine_responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.steps.classic import membership
-from nodeagent.steps.records.drain_records import Hold
-from nodeagent.steps.records.swarm_record import Keys
+from nodeagent.steps.records.drain_records import Cordon
+from nodeagent.steps.records.swarm_record import SwarmKeys
 from nodeagent.steps.swarm.mode import SWARM_STATE
 
 ENGINE = f"unix:{paths.ENGINE_SOCKET}:"
@@ -97,7 +97,7 @@ def _swarm_files(context: Context) -> SwarmFiles:
         facts["address"] = advertised.rpartition(":")[0]
     except (ValueError, KeyError, TypeError):
         facts["problem"] = f"{state_file} is not the Engine's JSON"
-    if context.has(paths.ADOPTED):  # its owner may have advertised an address behind a NAT
+    if context.exists(paths.ADOPTED):  # its owner may have advertised an address behind a NAT
         facts["address"] = ""
     certificate = context.probes.read(certificate_file)
     if certificate is None:
@@ -108,7 +108,7 @@ def _swarm_files(context: Context) -> SwarmFiles:
             facts["certificate"] = certificates[:1]  # the first is the node's
         except HostError as error:
             facts["problem"] = f"{certificate_file}: {error.cause}"
-    if not context.has(key_file):
+    if not context.exists(key_file):
         facts["problem"] = f"{key_file} is not there"
     return facts
 
@@ -162,8 +162,8 @@ def _list_nodes(context: Context) -> list[SwarmNodeFacts]:
 
 
 def _node_facts(entry: JsonObject) -> SwarmNodeFacts:
-    node = swarm_node(entry)
-    hold = Hold.of(node)
+    node = parse_swarm_node(entry)
+    hold = Cordon.from_node(node)
     return {
         "id": node.id,
         "name": entry["Description"]["Hostname"],
@@ -172,7 +172,9 @@ def _node_facts(entry: JsonObject) -> SwarmNodeFacts:
         "availability": node.availability,
         "state": node.state,
         "zone": node.labels.get("zone", ""),
-        "held_for": hold.why if hold and hold.has == node.availability != hold.had else "",
+        "held_for": hold.reason
+        if hold and hold.availability == node.availability != hold.original_availability
+        else "",
     }
 
 
@@ -180,18 +182,18 @@ def _swarm_record(context: Context) -> SwarmRecord:
     spec = context.spec
     if spec is None:
         return {}
-    asker = Asker(context.probes)
-    leader, _ = asker.ask("status/leader")
+    asker = ConsulReader(context.probes)
+    leader, _ = asker.get("status/leader")
     if not leader:
         return {}
-    keys = Keys.of(spec)
+    keys = SwarmKeys.from_spec(spec)
     record_key = keys.state if spec.is_server else keys.worker_entry
-    record, _ = asker.ask(f"kv/{record_key}?raw")
-    swarm_id = as_object(record).get("swarm_id", "")
+    record, _ = asker.get(f"kv/{record_key}?raw")
+    swarm_id = parse_json_object(record).get("swarm_id", "")
     facts: SwarmRecord = {"swarm_id": str(swarm_id)}
-    nodes_key = membership.NODES.rstrip("/")
-    node_keys, _ = asker.ask(f"kv/{nodes_key}?keys")
-    primary, refusal = asker.ask(f"kv/{membership.LEADER}?raw")
+    nodes_key = membership.NODES_PREFIX.rstrip("/")
+    node_keys, _ = asker.get(f"kv/{nodes_key}?keys")
+    primary, refusal = asker.get(f"kv/{membership.LEADER_KEY}?raw")
     is_primary_known = not refusal or refusal.startswith("404")
     if node_keys is not None and is_primary_known:
         engines = [key.rpartition("/")[2] for key in node_keys]
@@ -205,18 +207,18 @@ def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
     if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
     containers: dict[str, SwarmContainer] = {}
-    for name in (membership.JOIN, membership.MANAGER):
+    for name in (membership.JOIN_CONTAINER, membership.MANAGER_CONTAINER):
         answer = context.probes.get(f"{SYSTEM_ENGINE}/containers/{name}/json")
         if answer.status != 404:
             pid = answer.body["State"]["Pid"]
-            containers[name] = {"pid": pid, "process": process(context, pid)["state"]}
+            containers[name] = {"pid": pid, "process": read_process(context, pid)["state"]}
     return containers
 
 
-SWARM_FILES = Source("swarm.files", _swarm_files)
-SWARM_ENGINE = Source("swarm.engine", _swarm_view)
-SWARM_MANAGERS = Source("swarm.managers", _probe_managers)
-SWARM_NODES = Source("swarm.nodes", _list_nodes)
-SWARM_RECORD = Source("swarm.record", _swarm_record)
-SWARM_CONTAINERS = Source("swarm.containers", _classic_containers)
+SWARM_FILES = FactSource("swarm.files", _swarm_files)
+SWARM_ENGINE = FactSource("swarm.engine", _swarm_view)
+SWARM_MANAGERS = FactSource("swarm.managers", _probe_managers)
+SWARM_NODES = FactSource("swarm.nodes", _list_nodes)
+SWARM_RECORD = FactSource("swarm.record", _swarm_record)
+SWARM_CONTAINERS = FactSource("swarm.containers", _classic_containers)
 SOURCES = (SWARM_FILES, SWARM_ENGINE, SWARM_MANAGERS, SWARM_NODES, SWARM_RECORD, SWARM_CONTAINERS)

@@ -10,7 +10,13 @@ from __future__ import annotations
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, Source, UnitProperties, as_json, as_object
+from nodeagent.diagnose.facts import (
+    Context,
+    FactSource,
+    UnitProperties,
+    parse_json_object,
+    parse_json_or_none,
+)
 from nodeagent.errors import HostError
 from nodeagent.machine.model import JsonObject
 
@@ -64,7 +70,7 @@ USER_DATA = "/var/lib/cloud/instances/*/user-data.txt*"
 RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # exists if we need resolved
 
 
-class Process(TypedDict, total=False):
+class ProcessFacts(TypedDict, total=False):
     """A process, as far as it is known; empty for none."""
 
     pid: int
@@ -92,12 +98,12 @@ class AgentFiles(TypedDict, total=False):
     is_executable: bool
     installed: float  # when the program was written, in s since 1970
     uses_resolved: bool
-    lock_holder: Process
+    lock_holder: ProcessFacts
 
 
-def process(context: Context, pid: int) -> Process:
+def read_process(context: Context, pid: int) -> ProcessFacts:
     """Return a process's `pid`, `state` and `ticks`, as proc_pid_stat(5) has them."""
-    stat = context.text(f"/proc/{pid}/stat")
+    stat = context.read_text(f"/proc/{pid}/stat")
     fields = stat.rpartition(")")[2].split()  # the name before it may have spaces and brackets
     if not fields:
         return {"pid": pid, "state": "", "ticks": 0}
@@ -137,7 +143,7 @@ def _process_states(context: Context) -> dict[str, str]:
     for unit, properties in context.units.items():
         pid = int(properties.get("MainPID") or 0)
         if pid:
-            states[unit] = process(context, pid)["state"]
+            states[unit] = read_process(context, pid)["state"]
     return states
 
 
@@ -154,8 +160,8 @@ def _pending_jobs(context: Context) -> list[str]:
 
 def _cloud_init_status(context: Context) -> CloudInit:
     """Read cloud-init's own files: `cloud-init status` would take a second."""
-    status_text = context.text("/run/cloud-init/status.json")
-    status = as_object(status_text).get("v1", {})
+    status_text = context.read_text("/run/cloud-init/status.json")
+    status = parse_json_object(status_text).get("v1", {})
     stages = {name: stage for name, stage in status.items() if isinstance(stage, dict)}
     errors = []
     for name, stage in sorted(stages.items()):
@@ -164,13 +170,13 @@ def _cloud_init_status(context: Context) -> CloudInit:
     warnings = [str(stage.get("recoverable_errors")) for stage in stages.values()]
     return {
         "is_installed": bool(context.probes.glob("/usr/bin/cloud-init")),
-        "is_disabled": not context.has(paths.CLOUD_INIT_ENABLED),
-        "is_over": context.has(paths.CLOUD_INIT_RESULT),
+        "is_disabled": not context.exists(paths.CLOUD_INIT_ENABLED),
+        "is_over": context.exists(paths.CLOUD_INIT_RESULT),
         "stage": status.get("stage"),
         "datasource": status.get("datasource") or "",
         "errors": errors,
         "is_userdata_refused": any("Unhandled non-multipart" in text for text in warnings),
-        "instance": context.text(paths.INSTANCE_ID).strip(),
+        "instance": context.read_text(paths.INSTANCE_ID).strip(),
     }
 
 
@@ -179,7 +185,7 @@ def _identity_record(context: Context) -> JsonObject:
     text = context.probes.read(str(paths.IDENTITY))
     if not text:
         return {}
-    record = as_json(text)
+    record = parse_json_or_none(text)
     if not isinstance(record, dict):
         raise HostError("read", paths.IDENTITY, "no JSON object")
     return record
@@ -213,42 +219,51 @@ def _files_writable_by_others(context: Context) -> dict[str, list[int]]:
 def _agent_files(context: Context) -> AgentFiles:
     program = context.probes.stat(str(paths.LAUNCHER))
     return {
-        "is_paused": context.has(paths.PAUSED),
+        "is_paused": context.exists(paths.PAUSED),
         "has_program": program is not None,
         "is_executable": program is not None and program.mode & 0o100 != 0,
         "installed": program.mtime_s if program else 0.0,
-        "uses_resolved": context.has(RESOLVED_DROP_IN),
+        "uses_resolved": context.exists(RESOLVED_DROP_IN),
         "lock_holder": _lock_holder(context, str(paths.LOCK)),
     }
 
 
-def _lock_holder(context: Context, path: str) -> Process:
+def _lock_holder(context: Context, path: str) -> ProcessFacts:
     """Return pid and command of the process that holds the lock on a file; {} for none.
 
     /proc/locks names files by their inodes, and processes that wait for a lock after `->`:
     proc_locks(5).
     """
-    if not context.has(path):
+    if not context.exists(path):
         return {}
     inode = context.probes.run("stat", "-c", "%i", path).strip()
-    for line in context.text("/proc/locks").splitlines():
+    for line in context.read_text("/proc/locks").splitlines():
         fields = line.split()
         if len(fields) <= 5 or fields[1] == "->":
             continue
         pid = fields[4]
         locked_inode = fields[5].rpartition(":")[2]
         if locked_inode == inode:
-            command = context.text(f"/proc/{pid}/cmdline")  # a zero byte ends each word
+            command = context.read_text(f"/proc/{pid}/cmdline")  # a zero byte ends each word
             return {"pid": int(pid), "command": command.replace("\0", " ").strip()}
     return {}
 
 
-UNIT_LOGS = Source("units.logs", _inactive_unit_logs)
-PROCESS_STATES = Source("units.processes", _process_states)
-JOBS = Source("units.jobs", _pending_jobs)
-CLOUD_INIT = Source("cloud-init", _cloud_init_status)
-IDENTITY = Source("identity", _identity_record)
-PRIVATE = Source("private", _private_file_modes)
-CHANGEABLE = Source("changeable", _files_writable_by_others)
-AGENT = Source("agent", _agent_files)
-SOURCES = (UNIT_LOGS, PROCESS_STATES, JOBS, CLOUD_INIT, IDENTITY, PRIVATE, CHANGEABLE, AGENT)
+UNIT_LOGS = FactSource("units.logs", _inactive_unit_logs)
+PROCESS_STATES = FactSource("units.processes", _process_states)
+JOBS = FactSource("units.jobs", _pending_jobs)
+CLOUD_INIT = FactSource("cloud-init", _cloud_init_status)
+IDENTITY = FactSource("identity", _identity_record)
+PRIVATE_FILE_MODES = FactSource("private", _private_file_modes)
+WRITABLE_BY_OTHERS = FactSource("changeable", _files_writable_by_others)
+AGENT = FactSource("agent", _agent_files)
+SOURCES = (
+    UNIT_LOGS,
+    PROCESS_STATES,
+    JOBS,
+    CLOUD_INIT,
+    IDENTITY,
+    PRIVATE_FILE_MODES,
+    WRITABLE_BY_OTHERS,
+    AGENT,
+)

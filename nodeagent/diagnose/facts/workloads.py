@@ -11,18 +11,18 @@ from typing import Any, TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.baseline import capture_workloads
 from nodeagent.diagnose.baseline.snapshots import Item
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.baseline_diff import capture_context, find_baseline, read_consul_key
-from nodeagent.diagnose.facts.engine_config import decoded, options_in
-from nodeagent.diagnose.facts.units import process
+from nodeagent.diagnose.facts.engine_config import options_in, parse_daemon_json
+from nodeagent.diagnose.facts.units import read_process
 from nodeagent.errors import HostError
 from nodeagent.features.services import drained_nodes, unschedulable_tasks
 from nodeagent.machine import stored_containers
-from nodeagent.machine.consul_api import section
-from nodeagent.machine.model import JsonObject, short_name
-from nodeagent.machine.stored_containers import StoredContainer, time_of
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Work
+from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.stored_containers import StoredContainer, parse_timestamp
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateJobState
 
 MAX_INSPECTED = 5  # containers or services, each with a call of its own
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
@@ -36,7 +36,7 @@ INIT_PROGRAMS = (
 _TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
 
 
-class Container(StoredContainer):
+class ContainerFacts(StoredContainer):
     """A container, with what its files do not say."""
 
     did_run: bool  # it ran in the baseline
@@ -56,7 +56,7 @@ class MissingTasks(TypedDict):
     is_new: bool  # the next task may run in a moment
 
 
-class Aside(TypedDict):
+class OutOfService(TypedDict):
     """A node or service that was drained, paused, scaled to 0 or put into maintenance."""
 
     kind: str  # node | maintenance | service
@@ -68,7 +68,7 @@ class Aside(TypedDict):
 
 def read_containers(context: Context) -> list[StoredContainer]:
     """Return all containers that the Engine has files of."""
-    return stored_containers.read_all(context.probes, context.once(capture_context).data_root)
+    return stored_containers.read_all(context.probes, context.cached(capture_context).data_root)
 
 
 def _try_engine_query(context: Context, path: str, **filters: list[str]) -> Any:
@@ -84,9 +84,9 @@ def _try_engine_query(context: Context, path: str, **filters: list[str]) -> Any:
     return None
 
 
-def _container_facts(context: Context) -> list[Container]:
-    baseline_items = context.once(find_baseline).snapshot.get("container", {})
-    stored = context.once(read_containers)
+def _container_facts(context: Context) -> list[ContainerFacts]:
+    baseline_items = context.cached(find_baseline).snapshot.get("container", {})
+    stored = context.cached(read_containers)
     listed = (
         _try_engine_query(context, "/containers/json", health=["starting", "unhealthy"])
         if stored
@@ -103,7 +103,7 @@ def _container_facts(context: Context) -> list[Container]:
         did_run = baseline_items.get(container["name"], Item()).value == "running"
         policy = baseline_items.get(f"{container['name']}: restart", Item()).value
         frozen_pid = _frozen_pid(context, container["pid"]) if container["pid"] else 0
-        facts: Container = {
+        facts: ContainerFacts = {
             **container,
             "did_run": did_run,
             "had_policy": did_run and policy in ("always", "unless-stopped"),
@@ -122,23 +122,23 @@ def _container_facts(context: Context) -> list[Container]:
 def _frozen_pid(context: Context, pid: int) -> int:
     """Return a container's first process, or the one below its init, if it is stopped; else 0."""
     pids = [pid]
-    if context.text(f"/proc/{pid}/comm").strip() in INIT_PROGRAMS:
-        pids += map(int, context.text(f"/proc/{pid}/task/{pid}/children").split()[:1])
-    return next((each for each in pids if process(context, each)["state"] == "T"), 0)
+    if context.read_text(f"/proc/{pid}/comm").strip() in INIT_PROGRAMS:
+        pids += map(int, context.read_text(f"/proc/{pid}/task/{pid}/children").split()[:1])
+    return next((each for each in pids if read_process(context, each)["state"] == "T"), 0)
 
 
-def _has_failed(container: Container) -> bool:
+def _has_failed(container: ContainerFacts) -> bool:
     has_ended = container["state"] in ("restarting", "exited")
     return has_ended and (container["did_run"] or container["policy"] != "no")
 
 
-def _last_output(context: Context, container: Container) -> str:
+def _last_output(context: Context, container: ContainerFacts) -> str:
     """Return the end of a container's last health check output, or else of its last log line."""
     path = f"/containers/{container['id']}"
     if container["health"]:
-        checks = section(_try_engine_query(context, f"{path}/json") or {}, "State", "Health").get(
-            "Log"
-        ) or [{}]
+        checks = nested_object(
+            _try_engine_query(context, f"{path}/json") or {}, "State", "Health"
+        ).get("Log") or [{}]
         text = checks[-1].get("Output", "")
     else:
         text = _try_engine_query(context, f"{path}/logs?stdout=1&stderr=1&tail=1") or ""
@@ -159,7 +159,7 @@ def _missing_tasks(context: Context) -> list[MissingTasks]:
         if error:
             spec = service["Spec"]
             count = f"{status['RunningTasks']} of {status['DesiredTasks']}"
-            constraints = section(spec, "TaskTemplate", "Placement").get("Constraints") or ()
+            constraints = nested_object(spec, "TaskTemplate", "Placement").get("Constraints") or ()
             missing.append(
                 _make_missing_tasks(
                     spec["Name"], error, count, " ".join(constraints), is_new=is_new
@@ -188,9 +188,11 @@ def _why_missing(tasks: list[JsonObject], desired: int, now: float) -> tuple[str
     wanted = [task for task in tasks if task["DesiredState"] in ("running", "ready")]
     for task in wanted:
         if task["Status"]["State"] == "pending" and task["Status"].get("Err"):
-            return str(task["Status"]["Err"]), now - time_of(task["CreatedAt"]) < RESCHEDULE_S
+            return str(task["Status"]["Err"]), now - parse_timestamp(
+                task["CreatedAt"]
+            ) < RESCHEDULE_S
     failed = [task["Status"] for task in tasks if task["Status"]["State"] in ("failed", "rejected")]
-    ages_s = [now - time_of(status["Timestamp"]) for status in failed]
+    ages_s = [now - parse_timestamp(status["Timestamp"]) for status in failed]
     is_given_up = len(wanted) < desired and failed and tasks[0]["Status"] is failed[0]
     is_lasting = sum(age_s < FAILED_WITHIN_S for age_s in ages_s) > 1 or bool(is_given_up)
     if is_lasting or (failed and ages_s[0] < TASK_RETRY_S):
@@ -200,7 +202,7 @@ def _why_missing(tasks: list[JsonObject], desired: int, now: float) -> tuple[str
 
 def _missing_tasks_on_worker(context: Context) -> list[MissingTasks]:
     """Return a worker's view, one entry per service; what the managers have published wins."""
-    key = Keys(context.spec.key_prefix).stranded if context.spec else ""
+    key = KvKeys(context.spec.key_prefix).unschedulable_tasks if context.spec else ""
     unschedulable, names = unschedulable_tasks.parse(read_consul_key(context, key) if key else "")
     missing = (
         *_just_stopped_services(context),
@@ -212,7 +214,7 @@ def _missing_tasks_on_worker(context: Context) -> list[MissingTasks]:
 
 def _just_stopped_services(context: Context) -> list[MissingTasks]:
     """Return the services whose last task here has just been stopped, perhaps to be moved."""
-    tasks = [each for each in context.once(read_containers) if each["service"]]
+    tasks = [each for each in context.cached(read_containers) if each["service"]]
     running = {task["service"] for task in tasks if task["state"] == "running"}
     missing = []
     for task in tasks:
@@ -231,13 +233,15 @@ def _locally_failing_services(context: Context, known_names: dict[str, str]) -> 
     errors: dict[str, list[tuple[float, str]]] = {}
     for line in context.journal("-u", paths.ENGINE_UNIT, *since, lines=500):
         for at, error, service_id in _TASK_ERROR.findall(line):
-            errors.setdefault(service_id, []).append((time_of(at), error.replace('\\"', '"')))
+            errors.setdefault(service_id, []).append(
+                (parse_timestamp(at), error.replace('\\"', '"'))
+            )
     now = context.probes.clock()["now"]
     names = known_names | {
-        each["service_id"]: each["service"] for each in context.once(read_containers)
+        each["service_id"]: each["service"] for each in context.cached(read_containers)
     }
     running = {
-        each["service_id"] for each in context.once(read_containers) if each["state"] == "running"
+        each["service_id"] for each in context.cached(read_containers) if each["state"] == "running"
     }
     missing = []
     for service_id, failures in errors.items():
@@ -251,10 +255,10 @@ def _locally_failing_services(context: Context, known_names: dict[str, str]) -> 
 
 
 def _unschedulable_services(
-    context: Context, unschedulable: list[unschedulable_tasks.Row]
+    context: Context, unschedulable: list[unschedulable_tasks.UnschedulableService]
 ) -> list[MissingTasks]:
     """Return the services whose tasks have left this node and cannot be scheduled elsewhere."""
-    own_name = short_name(context.probes.hostname())
+    own_name = short_hostname(context.probes.hostname())
     new_since = context.probes.clock()["now"] - RESCHEDULE_S
     return [
         _make_missing_tasks(
@@ -265,37 +269,37 @@ def _unschedulable_services(
     ]
 
 
-def _out_of_service(context: Context) -> list[Aside]:
-    baseline = context.once(find_baseline)
+def _out_of_service(context: Context) -> list[OutOfService]:
+    baseline = context.cached(find_baseline)
     has_own_baseline = bool(baseline.at) and not baseline.peer
-    found: list[Aside] = []
+    found: list[OutOfService] = []
 
     def add(kind: str, name: str, how: str, since: float, *, is_new: bool) -> None:
         is_new = is_new and has_own_baseline
         found.append({"kind": kind, "name": name, "how": how, "since": since, "is_new": is_new})
 
-    for name, item in capture_workloads.maintenance(context.once(capture_context)).items():
+    for name, item in capture_workloads.maintenance(context.cached(capture_context)).items():
         is_in_baseline = name in baseline.snapshot.get("maintenance", {})
         add("maintenance", name, item.value, item.at, is_new=not is_in_baseline)
     if context.spec is not None:
-        record = read_consul_key(context, Keys(context.spec.key_prefix).set_aside)
-        own_name = short_name(context.probes.hostname())
+        record = read_consul_key(context, KvKeys(context.spec.key_prefix).drained_nodes)
+        own_name = short_hostname(context.probes.hostname())
         for node, (availability, since) in drained_nodes.parse(record).items():
             add("node", node, availability, since, is_new=node == own_name and since > baseline.at)
     for service in _try_engine_query(context, "/services") or ():
         replicas, earlier = (
-            section(service, spec, "Mode", "Replicated").get("Replicas")
+            nested_object(service, spec, "Mode", "Replicated").get("Replicas")
             for spec in ("Spec", "PreviousSpec")
         )
         if replicas == 0 and earlier:
-            since = time_of(service["UpdatedAt"])
+            since = parse_timestamp(service["UpdatedAt"])
             add("service", service["Spec"]["Name"], str(earlier), since, is_new=False)
     return found
 
 
 def _default_log_error(context: Context) -> str:
     """Return why nobody takes the logs of new containers, which then do not start; or ""."""
-    options = options_in(decoded(context.text(paths.DAEMON_JSON)))
+    options = options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON)))
     given = options.get("log-opts")
     target = stored_containers.log_target(
         str(options.get("log-driver")), given if isinstance(given, dict) else {}
@@ -311,12 +315,12 @@ def _update_error(context: Context) -> str:
     """Return why this node could not check for the updates that its spec asks for; or ""."""
     if context.spec is None or not context.spec.updates.packages:
         return ""
-    return Work.parse(context.text(paths.UPDATES)).trouble
+    return UpdateJobState.parse(context.read_text(paths.UPDATES)).check_error
 
 
-CONTAINERS = Source("meant.containers", _container_facts)
-LACKS = Source("meant.tasks", _missing_tasks)
-ASIDE = Source("meant.aside", _out_of_service)
-DEFAULT_LOGS = Source("meant.logs", _default_log_error, is_slow=True)
-UPDATES = Source("meant.updates", _update_error)
-SOURCES = (CONTAINERS, LACKS, ASIDE, DEFAULT_LOGS, UPDATES)
+CONTAINERS = FactSource("meant.containers", _container_facts)
+MISSING_TASKS = FactSource("meant.tasks", _missing_tasks)
+OUT_OF_SERVICE = FactSource("meant.aside", _out_of_service)
+DEFAULT_LOG_ERROR = FactSource("meant.logs", _default_log_error, is_slow=True)
+UPDATE_ERROR = FactSource("meant.updates", _update_error)
+SOURCES = (CONTAINERS, MISSING_TASKS, OUT_OF_SERVICE, DEFAULT_LOG_ERROR, UPDATE_ERROR)

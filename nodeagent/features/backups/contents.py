@@ -25,7 +25,7 @@ MAX_NAMES = 12  # of one kind, in a description
 
 
 @dataclass(frozen=True)
-class Manifest:
+class BackupManifest:
     """Which cluster a backup is of, when it was taken, and by which node and versions."""
 
     id: str
@@ -44,7 +44,7 @@ class Manifest:
 class Backup:
     """A backup that has been decrypted and read into memory."""
 
-    manifest: Manifest
+    manifest: BackupManifest
     spec: str  # the text of a server's node.yaml
     secrets: str = field(repr=False)  # the same for secrets.json; "" without security
     consul: bytes = field(repr=False)  # Consul's snapshot
@@ -65,7 +65,7 @@ class Backup:
             parts["swarm.json"] = json.dumps(self.listed).encode()
         return parts
 
-    def named(self, kind: str) -> dict[str, JsonObject]:
+    def objects_by_name(self, kind: str) -> dict[str, JsonObject]:
         """Return the Swarm objects of one of OBJECT_KINDS, by their names."""
         return index_by_name(self.listed, kind)
 
@@ -75,7 +75,7 @@ def index_by_name(listed: JsonObject, kind: str) -> dict[str, JsonObject]:
     return {each.get("Spec", each)["Name"]: each for each in listed.get(kind) or ()}
 
 
-def key_of(secrets: Secrets | None, pki: Pki) -> bytes:
+def encryption_key(secrets: Secrets | None, pki: Pki) -> bytes:
     """Return the key that encrypts backups; without security it is a well-known one.
 
     It is derived from the cluster key, which no rotation changes. So the owner's first secrets.json
@@ -93,7 +93,7 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
     """
     parts, files = tools.read_backup(path, key, into)
     try:
-        manifest = records.load(Manifest, parts["manifest.json"])
+        manifest = records.load(BackupManifest, parts["manifest.json"])
         store = None
         if "swarm.pb" in parts:
             store = SwarmStore.parse(manifest.swarm_index, manifest.swarm_term, parts["swarm.pb"])
@@ -103,7 +103,7 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
             secrets=parts["secrets.json"].decode(),
             consul=parts["consul.snap"],
             store=store,
-            listed=json_text.parse_answer(parts.get("swarm.json", b"{}").decode()),
+            listed=json_text.parse_response(parts.get("swarm.json", b"{}").decode()),
             files=files,
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -123,7 +123,7 @@ def describe(backup: Backup) -> Iterator[str]:
     names_by_kind = {
         "server": [node.name for node in manifest.nodes if node.is_server],
         "worker": [node.name for node in manifest.nodes if not node.is_server],
-        **{kind: list(backup.named(kind)) for kind in OBJECT_KINDS},
+        **{kind: list(backup.objects_by_name(kind)) for kind in OBJECT_KINDS},
         "file": list(backup.files),
     }
     for kind, names in names_by_kind.items():

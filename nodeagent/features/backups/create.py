@@ -9,7 +9,7 @@ from pathlib import Path
 from nodeagent import __version__, paths
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.features.backups import contents, retention
-from nodeagent.features.backups.contents import Backup, Manifest
+from nodeagent.features.backups.contents import Backup, BackupManifest
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import ABSENT, JsonObject, Member, SwarmNode
 from nodeagent.machine.protocols import Host
@@ -19,11 +19,11 @@ from nodeagent.spec.secrets import Secrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records.backup_records import FormerNode, StoredBackup
-from nodeagent.steps.records.drain_records import HOLD_LABEL, owners_availability
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Turn
+from nodeagent.steps.records.drain_records import CORDON_LABEL, availability_without_cordon
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateSlot
 from nodeagent.steps.swarm import mode, saved_labels, swarm_nodes
-from nodeagent.steps.swarm.saved_labels import Place
+from nodeagent.steps.swarm.saved_labels import SavedLabels
 
 MAX_ATTEMPTS = 8  # to get Consul's snapshot, and to read the Swarm's Raft log
 RETRY_S = 0.5
@@ -45,7 +45,7 @@ def take(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) -> Stor
     leaves no partial file in paths.BACKUPS.
     """
     node_secrets = load_node_secrets(spec, host)
-    key = contents.key_of(node_secrets, host.pki)
+    key = contents.encryption_key(node_secrets, host.pki)
     backup = _collect_contents(spec, host, tools, backup_id, node_secrets)
     tools.write_backup(NEW_FILE, spec.cluster, key, backup.parts(), USER_FILES)
     try:
@@ -68,7 +68,7 @@ def _collect_contents(
     if engine is None or agent is None:
         raise HostError("take", "a backup", "Consul or the Docker Engine does not run here")
     is_native = not mode.decide(spec, host, engine).is_classic
-    manifest = Manifest(
+    manifest = BackupManifest(
         id=backup_id,
         cluster=spec.cluster,
         taken_at=host.clock.now(),
@@ -110,7 +110,7 @@ def read_swarm(host: Host, tools: BackupTools, directory: Path) -> tuple[SwarmSt
     before = tools.swarm_contents()
     for _ in range(MAX_ATTEMPTS):
         try:
-            store = tools.read_swarm(directory)
+            store = tools.read_swarm_store(directory)
             after = tools.swarm_contents()
             _check_log_matches_api(store, before, after)
             return store, _only_objects_in_log(after, store)
@@ -154,31 +154,35 @@ def _cluster_nodes(
     Each has the labels and the availability that the owner gave it, without nodeagent's own drains.
     """
     entries = host.consul.get(spec.key_prefix)
-    update_slot = Turn.parse(entries.get(Keys(spec.key_prefix).update_turn, ABSENT).value)
+    update_slot = UpdateSlot.parse(entries.get(KvKeys(spec.key_prefix).update_slot, ABSENT).value)
     tokens = host.consul.tokens().values() if spec.is_secured else ()
     members = {member.name: member for member in host.consul.members()}
     # Gossip forgets nodes that are down, but the servers have saved the labels of those with any.
     for entry in listed_nodes:
-        saved = Place.parse(entries.get(saved_labels.key(spec, entry.name), ABSENT))
+        saved = SavedLabels.parse(entries.get(saved_labels.labels_key(spec, entry.name), ABSENT))
         if saved is not None and entry.name not in members:
             is_server = entry.role == "manager"
-            members[entry.name] = Member(entry.name, entry.address, False, is_server, saved.machine)
+            members[entry.name] = Member(
+                entry.name, entry.address, False, is_server, saved.machine_id
+            )
     nodes = []
     for name, member in sorted(members.items()):
-        own_entries = swarm_nodes.entries_of(listed_nodes, name)
+        own_entries = swarm_nodes.by_name(listed_nodes, name)
         own_entries.sort(key=lambda entry: entry.state != swarm_nodes.READY)
         if not member.alive and not own_entries:
             continue
-        own_tokens = tuple(each.description for each in tokens if acl.holder(each) == name)
+        own_tokens = tuple(
+            each.description for each in tokens if acl.node_token_holder(each) == name
+        )
         node = FormerNode(name, member.server, member.address, member.node_id, tokens=own_tokens)
         if own_entries:
             entry = own_entries[0]
-            availability = owners_availability(entry)
+            availability = availability_without_cordon(entry)
             if (
                 update_slot.node == name and update_slot.phase and update_slot.availability
             ):  # drained for its update
                 availability = update_slot.availability
-            labels = {name: text for name, text in entry.labels.items() if name != HOLD_LABEL}
+            labels = {name: text for name, text in entry.labels.items() if name != CORDON_LABEL}
             node = replace(node, swarm_node_id=entry.id, availability=availability, labels=labels)
         nodes.append(node)
     return tuple(nodes)

@@ -29,7 +29,7 @@ from nodeagent.steps.records.backup_records import (
     BackupIndex,
     StoredBackup,
 )
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.node_traits import Traits
 
 log = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class BackupJob:
         host.files.make_private_directory(paths.BACKUPS)
         servers = [each.address for each in host.consul.members() if each.server and each.alive]
         for backup in retention.backups_to_copy(self.spec, index, local_names):
-            if host.files.free_bytes(paths.BACKUPS) < backup.size + paths.SPARE_BYTES:
+            if host.files.free_bytes(paths.BACKUPS) < backup.size + paths.BACKUP_MIN_FREE_BYTES:
                 log.warning("not enough free disk space for %s in %s", backup.name, paths.BACKUPS)
                 continue
             try:
@@ -107,7 +107,7 @@ class BackupJob:
     def _permanent_workers(self) -> list[str]:
         """Return the live workers that are not disposable, and so can be trusted with copies."""
         members = self.host.consul.members()
-        keys = Keys(self.spec.key_prefix)
+        keys = KvKeys(self.spec.key_prefix)
         entries = self.host.consul.get(keys.prefix)
         workers = []
         for name in [each.name for each in members if each.alive and not each.server]:
@@ -179,7 +179,7 @@ class BackupJob:
         """Run a command of the spec on `path`; return its error, or "" if it worked or is None."""
         try:
             if command:
-                self.tools.run_owners(command, path, COMMAND_TIMEOUT_S)
+                self.tools.run_user_command(command, path, COMMAND_TIMEOUT_S)
         except HostError as error:
             return error.cause
         return ""
@@ -240,8 +240,8 @@ class BackupJob:
         return self.host.consul.get(key).get(key, ABSENT)
 
     @property
-    def _keys(self) -> Keys:
-        return Keys(self.spec.key_prefix)
+    def _keys(self) -> KvKeys:
+        return KvKeys(self.spec.key_prefix)
 
     @property
     def _node(self) -> str:

@@ -48,7 +48,7 @@ def read(job: BackupJob) -> BackupListing:
     message = "Consul does not answer, so these are only this node's"
     with contextlib.suppress(HostError):
         index = job.read_index()
-        summary = replace(summarise(job.spec, index, None, now), trouble="")
+        summary = replace(summarise(job.spec, index, None, now), error="")
         message = status_text.message(summary, now)
     local_names = retention.backup_names(job.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}

@@ -22,10 +22,10 @@ from nodeagent.features.backups.restore_changes import SetRecord
 from nodeagent.machine import records
 from nodeagent.machine.model import Entries, Member, Token
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.backup_records import FormerNode, Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import FormerNode, RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import saved_labels
-from nodeagent.steps.swarm.saved_labels import Place
+from nodeagent.steps.swarm.saved_labels import SavedLabels
 
 MAX_UNASSIGNED_S = 86400.0  # after a restore; a machine that joins later replaces no node
 
@@ -35,7 +35,7 @@ def assign_replacements(
     entries: Entries,
     members: Sequence[Member],
     tokens: Mapping[str, Token],
-    restored: Restored,
+    restored: RestoreRecord,
     now: float,
 ) -> list[Change]:
     """Return the changes that assign new machines to former nodes, as far as possible now.
@@ -57,7 +57,7 @@ def assign_replacements(
             assigned.append(replacement.node_id)
     if len(unassigned) == len(restored.unassigned):
         return []
-    key = Keys(spec.key_prefix).restored
+    key = KvKeys(spec.key_prefix).restored
     new_record = replace(
         restored, unassigned=tuple(unassigned), assigned=tuple(assigned) if unassigned else ()
     )
@@ -110,15 +110,15 @@ def _replacement_changes(
 
     The step `members` does the rest: it applies the saved labels, and removes nodes that have left.
     """
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     if replacement is not None:
-        saved = Place("", replacement.node_id, former.labels, former.availability)
-        if not saved.is_plain:
+        saved = SavedLabels("", replacement.node_id, former.labels, former.availability)
+        if not saved.is_default:
             # Labels that the servers have saved for the replacement meanwhile can be overwritten,
             # because the Swarm has them, too.
             name = replacement.name
             reason = f"give {name} the labels and the availability of the former {former.name}"
-            yield SetRecord(saved_labels.key(spec, name), records.dump(saved), reason)
+            yield SetRecord(saved_labels.labels_key(spec, name), records.dump(saved), reason)
     if former.swarm_node_id and not former.is_server:  # so that its tasks are rescheduled at once
         yield RemoveSwarmNode(former.swarm_node_id, f"the former {former.name}")
     if replacement is None or replacement.name != former.name:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, RemoveTree, WriteFile
 from nodeagent.converge.cluster_changes import (
-    DeregisterFormer,
+    DeregisterFormerNode,
     LeaveSwarm,
     RemoveSwarmNode,
     UpdateRecord,
@@ -34,11 +34,16 @@ from nodeagent.machine import records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, SwarmNode, Token
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import wait_for_restore
-from nodeagent.steps.records.backup_records import BackupClaim, ClaimedWork, Progress, Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import (
+    BackupClaim,
+    ClaimedWork,
+    RestoreProgress,
+    RestoreRecord,
+)
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import mode, swarm_nodes
 
 log = logging.getLogger(__name__)
@@ -77,11 +82,11 @@ def observe(spec: NodeSpec, host: Host) -> RestoreState:
     is_manager = swarm is not None and swarm.is_manager and swarm.state == "active"
     return RestoreState(
         node=host.network.hostname(),
-        address=address_of(spec, host),
+        address=node_address(spec, host),
         now=host.clock.now(),
         entries=host.consul.get(spec.key_prefix),
         members=tuple(member for member in host.consul.members() if member.alive),
-        awaits_restore=wait_for_restore.is_to_restore(spec, host),
+        awaits_restore=wait_for_restore.needs_restore(spec, host),
         has_begun_swarm=host.files.exists(paths.RESTORING),
         catalogue=host.consul.node_ids(),
         tokens=host.consul.tokens() if spec.is_secured else {},
@@ -120,7 +125,7 @@ class Restorer:
         try:
             plan = self._plan(spec, observe(spec, self.host))
             for planned in plan.changes:
-                self._report_progress(Progress(f"this server to {planned}"))
+                self._report_progress(RestoreProgress(f"this server to {planned}"))
                 self.apply(planned, self.host)
         except HostError as error:
             plan = wait(f"a retry after a transient error: {error}")
@@ -129,22 +134,22 @@ class Restorer:
             plan = block(problem, fix=fix)
         if not plan.changes:
             message = plan.blocked or plan.waits_for or plan.summary
-            self._report_progress(Progress(message, plan.fix, plan.is_done))
+            self._report_progress(RestoreProgress(message, plan.fix, plan.is_done))
         return plan
 
-    def _report_progress(self, progress: Progress) -> None:
+    def _report_progress(self, progress: RestoreProgress) -> None:
         """Write the progress for the agent. Once it says "done" it is final: the agent goes on."""
         files = self.host.files
-        reported = Progress.parse(files.read(paths.RESTORE_PROGRESS))
+        reported = RestoreProgress.parse(files.read(paths.RESTORE_PROGRESS))
         if progress != reported and not reported.is_done:
             files.write(paths.RESTORE_PROGRESS, records.dump(progress), 0o600)
 
     def _plan(self, spec: NodeSpec, state: RestoreState) -> Plan:
         """Return the plan for the phase that the restore is in. Raises as `_open_backup`."""
-        keys = Keys(spec.key_prefix)
-        restored = Restored.parse(state.entry(keys.restored).value)
+        keys = KvKeys(spec.key_prefix)
+        restored = RestoreRecord.parse(state.entry(keys.restored).value)
         claim = BackupClaim.parse(state.entry(keys.backup_claim).value)
-        has_data = mode.agreed_key(spec) in state.entries
+        has_data = mode.cluster_mode_key(spec) in state.entries
         is_restored = (
             restored is not None and restored.is_done and restored.sha256 == spec.restore.sha256
         )
@@ -196,7 +201,7 @@ class Restorer:
                     "would fight over its workers",
                     fix="go on from that server with `nodeagent recover`, or power it off for good",
                 )
-        key = Keys(spec.key_prefix).backup_claim
+        key = KvKeys(spec.key_prefix).backup_claim
         own_claim = records.dump(BackupClaim(work, state.node, backup.manifest.id, state.now))
         return change(
             UpdateRecord(
@@ -205,17 +210,17 @@ class Restorer:
         )
 
     def _plan_swarm_restore(
-        self, spec: NodeSpec, state: RestoreState, backup: Backup, restored: Restored | None
+        self, spec: NodeSpec, state: RestoreState, backup: Backup, restored: RestoreRecord | None
     ) -> Plan:
         """Plan all that comes after Consul's snapshot, and before the first node may join."""
-        key = Keys(spec.key_prefix).restored
+        key = KvKeys(spec.key_prefix).restored
         former = _stale_catalogue_nodes(state, backup)
         if former:
-            return change(*map(DeregisterFormer, former))
+            return change(*map(DeregisterFormerNode, former))
         sha256 = spec.restore.sha256 or ""
         if restored is None or (restored.sha256, restored.node) != (sha256, state.node):
             manifest = backup.manifest
-            restored = Restored(
+            restored = RestoreRecord(
                 sha256,
                 manifest.taken_at,
                 state.now,
@@ -247,19 +252,21 @@ class Restorer:
             *_remove_former_managers(state, swarm), finish
         )
 
-    def _plan_cleanup(self, spec: NodeSpec, state: RestoreState, restored: Restored | None) -> Plan:
+    def _plan_cleanup(
+        self, spec: NodeSpec, state: RestoreState, restored: RestoreRecord | None
+    ) -> Plan:
         """Plan the work once the cluster runs: clean up, and replace the missing nodes."""
         if state.has_begun_swarm:
             if restored is not None and restored.node == state.node:
                 return change(RemoveFile(paths.RESTORING))
             reason = "another server has restored it while this one was away"
             return change(LeaveSwarm(reason), RemoveFile(paths.RESTORING))
-        self._report_progress(Progress("the cluster runs", is_done=True))
+        self._report_progress(RestoreProgress("the cluster runs", is_done=True))
         if self.host.files.exists(paths.RESTORE_FILES):
             return change(RemoveTree(paths.RESTORE_FILES))
         if restored is None or not restored.unassigned:
             return done("no node is missing")
-        if wait_for_restore.seating_server(restored, state.members) != state.node:
+        if wait_for_restore.assigning_server(restored, state.members) != state.node:
             return done("another server assigns replacements for the missing nodes")
         changes = replacement_nodes.assign_replacements(
             spec, state.entries, state.members, state.tokens, restored, state.now

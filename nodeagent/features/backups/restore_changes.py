@@ -14,8 +14,13 @@ from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.backup_records import BackupClaim, BackupIndex, Restored, StoredBackup
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import (
+    BackupClaim,
+    BackupIndex,
+    RestoreRecord,
+    StoredBackup,
+)
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import mode
 
 # How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
@@ -50,7 +55,7 @@ class RegisterMembers:
     def apply(self, _host: Host) -> None:
         for member in self.members:
             with contextlib.suppress(HostError):  # then Consul's leader does it, a minute later
-                self.tools.enter_in_catalogue(member)
+                self.tools.register_member(member)
 
 
 @dataclass(frozen=True)
@@ -66,7 +71,7 @@ class RejoinWorkers:
     def apply(self, host: Host) -> None:
         present = {member.address for member in host.consul.members() if member.alive}
         absent = set(self.addresses) - present
-        for address in self.tools.answering(absent, paths.CONSUL_GOSSIP_PORT):
+        for address in self.tools.reachable_addresses(absent, paths.CONSUL_GOSSIP_PORT):
             with contextlib.suppress(HostError):  # a node of another cluster has the address now
                 host.consul.join(address)
 
@@ -91,10 +96,10 @@ class RestoreSwarm:
         worker_ids = {node.consul_id for node in self.backup.manifest.nodes if not node.is_server}
         live_members = [member for member in host.consul.members() if member.alive]
         survivors = [member.address for member in live_members if member.node_id in worker_ids]
-        self.tools.await_callers(self.address, survivors, WORKERS_TIMEOUT_S)
+        self.tools.wait_for_connections(self.address, survivors, WORKERS_TIMEOUT_S)
         directory = mode.data_root(host) / "swarm"
         swarm_spec = self.backup.listed["swarm"]["Spec"]
-        self.tools.begin_swarm(directory, self.backup.store, swarm_spec, self.address)
+        self.tools.restore_swarm(directory, self.backup.store, swarm_spec, self.address)
 
 
 @dataclass(frozen=True)
@@ -103,14 +108,14 @@ class FinishRestore:
 
     tools: BackupTools
     spec: NodeSpec
-    restored: Restored
+    restored: RestoreRecord
     entries: Entries = field(repr=False)  # as they were read
 
     def __str__(self) -> str:
         return "mark the restore as complete for all nodes"
 
     def apply(self, host: Host) -> None:
-        keys = Keys(self.spec.key_prefix)
+        keys = KvKeys(self.spec.key_prefix)
         restored = replace(self.restored, is_done=True)
         claim_index = self.entries[keys.backup_claim].index
         host.consul.transact(

@@ -31,7 +31,7 @@ _NETWORK_KEYS = (
 _VXLAN_ID_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 
 
-def bring_back(
+def create_from_backup(
     kind: str, name: str, backup: Backup, tools: BackupTools, report: Callable[[str], None]
 ) -> None:
     """Create an object as the backup has it; `report` gets a line for each that is created.
@@ -43,7 +43,7 @@ def bring_back(
         raise RefusedError(
             f"the Swarm has a {kind} {name}: remove it first, if it is to be replaced"
         )
-    if backup.store is None or name not in backup.named(kind):
+    if backup.store is None or name not in backup.objects_by_name(kind):
         taken = format_time(backup.manifest.taken_at)
         raise RefusedError(f"the backup from {taken} has no {kind} {name}: try an older one")
     _ObjectRestorer(backup, backup.store, present, tools, report).ensure_object(kind, name)
@@ -64,13 +64,13 @@ class _ObjectRestorer:
         existing = index_by_name(self.present, kind).get(name)
         if existing is not None:
             return _object_id(existing)
-        saved = self.backup.named(kind)[name]
+        saved = self.backup.objects_by_name(kind)[name]
         registry_auth = ""
         if kind == "network":
             definition = self._network_definition(saved)
         elif kind == "service":
             definition = self._service_definition(saved["Spec"])
-            registry_auth = self.store.registry_account(_object_id(saved))
+            registry_auth = self.store.registry_auth(_object_id(saved))
         else:
             data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
             definition = {**saved["Spec"], "Data": data}
@@ -105,7 +105,8 @@ class _ObjectRestorer:
         for config in container.get("Configs") or ():
             config["ConfigID"] = self.ensure_object("config", config["ConfigName"])
         names = {
-            _object_id(network): name for name, network in self.backup.named("network").items()
+            _object_id(network): name
+            for name, network in self.backup.objects_by_name("network").items()
         }
         # Old clients put networks outside the task template, where Engine 29 ignores them.
         deprecated = definition.pop("Networks", None)

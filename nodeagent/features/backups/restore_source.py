@@ -17,7 +17,7 @@ from nodeagent.features.backups import contents, create
 from nodeagent.features.backups.contents import Backup
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.protocols import Files, Host, Pki
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.versions import version_numbers
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
@@ -25,7 +25,7 @@ from nodeagent.steps.swarm import mode
 
 
 @dataclass(frozen=True)
-class Source:
+class RestoreSource:
     """A backup on the owner's computer."""
 
     path: Path
@@ -35,18 +35,18 @@ class Source:
     keys: ServerSecrets | None
 
 
-def open_here(
+def open_local_file(
     path: Path, cluster: str, secrets_file: Path | None, tools: BackupTools, files: Files, pki: Pki
-) -> Source:
+) -> RestoreSource:
     """Open a backup with the owner's keys; raises RefusedError, and HostError."""
     keys = None
     if secrets_file is not None and files.exists(secrets_file):
         loaded = secrets.load(secrets_file, "server", files, pki)
         assert isinstance(loaded, ServerSecrets)
         keys = loaded
-    backup = contents.read(tools, path, contents.key_of(keys, pki))
+    backup = contents.read(tools, path, contents.encryption_key(keys, pki))
     _check_cluster(backup, cluster)
-    return Source(path, tools.digest(path), backup, _newer_keys(backup, keys, pki) or keys)
+    return RestoreSource(path, tools.digest(path), backup, _newer_keys(backup, keys, pki) or keys)
 
 
 def open_on_server(
@@ -58,7 +58,7 @@ def open_on_server(
     if not host.files.exists(path) or tools.digest(path) != sha256:
         _fetch_backup(spec, host, path, servers)
     keys = create.load_node_secrets(spec, host)
-    backup = contents.read(tools, path, contents.key_of(keys, host.pki))
+    backup = contents.read(tools, path, contents.encryption_key(keys, host.pki))
     _check_cluster(backup, spec.cluster)
     if isinstance(keys, ServerSecrets) and _newer_keys(backup, keys, host.pki):
         raise RefusedError(
@@ -105,7 +105,7 @@ def _check_compatibility(spec: NodeSpec, host: Host, backup: Backup) -> None:
     if agent is None:
         raise HostError("ask for the version of", "Consul", "it does not run")
     needed = backup.manifest.consul
-    if numbers(agent.version)[:2] < numbers(needed)[:2]:
+    if version_numbers(agent.version)[:2] < version_numbers(needed)[:2]:
         raise RefusedError(
             f"the backup is of Consul {needed}, which this {agent.version} cannot read: name that "
             f"version or a newer one under `consul` in {paths.SPEC}, on all servers"

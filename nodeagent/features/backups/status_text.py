@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from nodeagent.machine.durations import span
-from nodeagent.steps.records.backup_records import Summary
+from nodeagent.machine.durations import format_duration
+from nodeagent.steps.records.backup_records import BackupSummary
 
 OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
 MIN_OVERDUE_S = 1800.0
 
 
-def message(summary: Summary, now: float) -> str:
+def message(summary: BackupSummary, now: float) -> str:
     """Return one line on the last backup, on failures, and on nodes missing after a restore."""
     if not summary.taken_at:
         text = "none yet" if summary.every_s else "none, for backups.every is never"
@@ -17,14 +17,14 @@ def message(summary: Summary, now: float) -> str:
         text = (
             f"the last is {_age(summary.taken_at, now)} old, and {_describe_sending(summary, now)}"
         )
-    if summary.trouble:
-        text += f"; {summary.trouble}: sudo nodeagent backup"
+    if summary.error:
+        text += f"; {summary.error}: sudo nodeagent backup"
     if summary.unassigned:
         text += f"; restored, and no new machine has the labels of {summary.unassigned} yet"
     return text
 
 
-def _describe_sending(summary: Summary, now: float) -> str:
+def _describe_sending(summary: BackupSummary, now: float) -> str:
     """Return whether the last backup has left the cluster, as the end of a message."""
     if summary.sent_at >= summary.taken_at:
         return "has left the cluster"
@@ -36,9 +36,9 @@ def _describe_sending(summary: Summary, now: float) -> str:
 
 
 def _age(at: float, now: float) -> str:
-    return span(max(now - at, 0))
+    return format_duration(max(now - at, 0))
 
 
-def is_late(summary: Summary, at: float, now: float) -> bool:
+def is_overdue(summary: BackupSummary, at: float, now: float) -> bool:
     """Whether something that is due with each backup, and was last done `at`, is overdue."""
     return bool(summary.every_s) and now - at > max(OVERDUE_FACTOR * summary.every_s, MIN_OVERDUE_S)

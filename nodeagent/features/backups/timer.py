@@ -16,9 +16,9 @@ from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import wait_for_restore
-from nodeagent.steps.records.backup_records import BackupIndex, Restored, Summary
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.swarm.node_labels import GIVEN_LABEL
+from nodeagent.steps.records.backup_records import BackupIndex, BackupSummary, RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.swarm.node_labels import MANAGED_LABELS_LABEL
 
 # A new cluster is empty at first, so its first backup waits until it has been ready for so long.
 FIRST_BACKUP_DELAY_S = 600.0
@@ -36,7 +36,7 @@ class BackupTimer:
     def __init__(self, host: Host) -> None:
         self.host = host
         self._backup_job = BackgroundJob(host, BACKUP, retention.RETRY_S)
-        self._restore_job = BackgroundJob(host, wait_for_restore.RESTORE)
+        self._restore_job = BackgroundJob(host, wait_for_restore.START_RESTORE)
         self._ready_since: float | None = None  # in s since 1970
         self._started_for: tuple[str, BackupIndex] | None = None  # the task and the index
 
@@ -47,10 +47,10 @@ class BackupTimer:
         host = self.host
         now = host.clock.now()
         self._ready_since = self._ready_since or now
-        keys = Keys(spec.key_prefix)
+        keys = KvKeys(spec.key_prefix)
         entries = host.consul.get(keys.backups)
         index = BackupIndex.parse(entries.get(keys.backup_index, ABSENT).value)
-        restored = Restored.parse(entries.get(keys.restored, ABSENT).value)
+        restored = RestoreRecord.parse(entries.get(keys.restored, ABSENT).value)
         summary = records.dump(summarise(spec, index, restored, self._ready_since))
         if summary != host.files.read(paths.BACKUP_SUMMARY):
             host.files.write(paths.BACKUP_SUMMARY, summary, 0o644)
@@ -58,7 +58,7 @@ class BackupTimer:
             return
         if spec.is_server and restored and restored.unassigned:
             is_ours = (
-                wait_for_restore.seating_server(restored, host.consul.members())
+                wait_for_restore.assigning_server(restored, host.consul.members())
                 == host.network.hostname()
             )
             if is_ours:  # the job may have ended, for example with a reboot
@@ -76,7 +76,7 @@ class BackupTimer:
         if retention.is_backup_due(spec, node, index, now) and not is_too_early:
             return "take"
         files = self.host.files
-        if files.exists(paths.BACKUP_WORK) and not files.is_held(paths.BACKUP_LOCK):
+        if files.exists(paths.BACKUP_WORK) and not files.is_locked(paths.BACKUP_LOCK):
             return "tidy"
         if not index.backups:
             return ""
@@ -89,22 +89,24 @@ class BackupTimer:
 
 
 def summarise(
-    spec: NodeSpec, index: BackupIndex, restored: Restored | None, ready_since: float
-) -> Summary:
+    spec: NodeSpec, index: BackupIndex, restored: RestoreRecord | None, ready_since: float
+) -> BackupSummary:
     """Return what any user of this node may know about the backups."""
     unassigned = []
     for node in restored.unassigned if restored else ():
-        pairs = [f"{name}={value}" for name, value in node.labels.items() if name != GIVEN_LABEL]
+        pairs = [
+            f"{name}={value}" for name, value in node.labels.items() if name != MANAGED_LABELS_LABEL
+        ]
         if pairs:
             unassigned.append(f"{node.name} ({', '.join(pairs)})")
-    return Summary(
+    return BackupSummary(
         every_s=spec.backups.every_s,
         since=index.taken_at or ready_since,
         taken_at=index.taken_at,
         sent_at=index.sent_at,
         tried_at=max([index.taken_at, *(failure.at for failure in index.failures.values())]),
         has_command=spec.backups.send is not None,
-        trouble=", ".join(map(_describe_failure, sorted(index.failures))),
+        error=", ".join(map(_describe_failure, sorted(index.failures))),
         unassigned=", ".join(unassigned),
     )
 

@@ -26,7 +26,7 @@ from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import data_disks
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 QUERY_INTERVAL_S = 300.0  # for images that services needed: each query wakes all servers
 MAX_QUERIED = 200  # images in one query, which keeps it below `in_use_query.MAX_CHARACTERS`
@@ -78,10 +78,12 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
     info = host.engine.info()
     if info is None or info.swarm.state != "active":
         return None
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     node = host.network.hostname()
     own_key = in_use_query.query_key(keys, node)
-    containerd_root = data_disks.root_of_containerd(host.files.read(data_disks.CONTAINERD_CONFIG))
+    containerd_root = data_disks.parse_containerd_root(
+        host.files.read(data_disks.CONTAINERD_CONFIG)
+    )
     origins = ImageOrigins.parse(host.files.read(image_origins.FILE))
     state = ImageGcState(
         node=node,
@@ -98,14 +100,14 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
         # This comes last, so that the list has every service that has pulled one of these images.
         services = host.engine.swarm_services()
         with_records = workloads.collect(services, (), keys, host.consul.get(keys.moves))
-        state = replace(state, in_use=image_ref_hashes.of_services(with_records))
+        state = replace(state, in_use=image_ref_hashes.hash_service_images(with_records))
     return state
 
 
 def diff(spec: NodeSpec, state: ImageGcState | None) -> Plan:
     if state is None:
         return done("images are removed only in a native Swarm")
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     answers = in_use_query.answers(keys, state.open_queries, state.in_use or RefHashes())
     local_plan = _plan_local_images(spec, state)
     changes = (*answers, *local_plan.changes)
@@ -117,7 +119,7 @@ def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
 
     The origins are recorded last, because that fails on a full disk.
     """
-    key = in_use_query.query_key(Keys(spec.key_prefix), state.node)
+    key = in_use_query.query_key(KvKeys(spec.key_prefix), state.node)
     to_query = _images_to_query(spec, state)
     if not to_query and state.own_query != ABSENT:
         return change(DeleteKeys((key,), "withdraw the query about this node's images"))

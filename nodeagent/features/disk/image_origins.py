@@ -61,7 +61,7 @@ class ImageOrigins:
 
     def unused(self, images: Iterable[StoredImage]) -> list[StoredImage]:
         """Return the Swarm's images that nothing on this node uses, the oldest first."""
-        free_images = {image.id: image for image in images if not image.is_held}
+        free_images = {image.id: image for image in images if not image.is_in_use}
         return [free_images[id_] for id_ in self.pulled_by_swarm if id_ in free_images]
 
     def updated(
@@ -98,7 +98,7 @@ def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
 
     A pull by digest sets no tag, so for an image without tags any of its names is enough.
     """
-    named = needed.union(map(image_ref_hashes.of_name, image.task_names))
+    named = needed.union(map(image_ref_hashes.hash_reference, image.task_names))
     if image.tags:
-        return named.issuperset(map(image_ref_hashes.of_name, image.tags))
+        return named.issuperset(map(image_ref_hashes.hash_reference, image.tags))
     return bool(named & image_ref_hashes.hash_images([image]))

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable
 
 from nodeagent.features.drain.workloads import Workload
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.engine_images import StoredImage
 
 RefHashes = frozenset[str]
@@ -22,7 +22,7 @@ _ID_DIGITS = 4  # a service may name an image by the beginning of its id
 _DOCKER_HUB_PREFIX = re.compile(r"^((index\.)?docker\.io/)?(library/)?")  # the Engine omits it
 
 
-def of_name(name: str) -> str:
+def hash_reference(name: str) -> str:
     """Return the hash of an image reference, which is the same for all its spellings.
 
     If a reference has a digest, the Engine uses that and ignores the tag.
@@ -44,13 +44,13 @@ def hash_images(images: Iterable[StoredImage]) -> RefHashes:
     for image in images:
         # containerd's store finds an image by its digest also when it has no name left.
         names += [image.id, f"@{image.id}", *image.tags, *image.digests]
-    return frozenset(map(of_name, names))
+    return frozenset(map(hash_reference, names))
 
 
-def of_services(workloads: Iterable[Workload]) -> RefHashes:
+def hash_service_images(workloads: Iterable[Workload]) -> RefHashes:
     """Return the hashes of the images that services use, or would use after a rollback."""
     names = []
     for workload in workloads:
         for spec in (workload.service.spec, workload.previous_spec or {}):
-            names.append(section(spec, "TaskTemplate", "ContainerSpec").get("Image", ""))
-    return frozenset(map(of_name, filter(None, names)))
+            names.append(nested_object(spec, "TaskTemplate", "ContainerSpec").get("Image", ""))
+    return frozenset(map(hash_reference, filter(None, names)))

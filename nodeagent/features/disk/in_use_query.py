@@ -19,7 +19,7 @@ from nodeagent.features.disk.image_ref_hashes import RefHashes
 from nodeagent.machine import records
 from nodeagent.machine.engine_images import StoredImage
 from nodeagent.machine.model import Entries, Entry
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 MAX_ANSWER_AGE_S = 20.0  # from the query: how long an answer is awaited, and allows a removal
 MAX_CHARACTERS = 256 * 1024  # of a query that is read: root on a worker can write anything
@@ -76,16 +76,16 @@ class InUseQuery:
         return 0 <= now - self.asked_at < age_s
 
 
-def query_key(keys: Keys, node: str) -> str:
+def query_key(keys: KvKeys, node: str) -> str:
     """Return the key in Consul to which this node writes its query."""
-    return f"{keys.of_node(node)}images"
+    return f"{keys.node_prefix(node)}images"
 
 
-def nodes_prefix(keys: Keys) -> str:
+def nodes_prefix(keys: KvKeys) -> str:
     return f"{keys.prefix}nodes/"
 
 
-def unanswered(keys: Keys, entries: Entries) -> dict[str, Entry]:
+def unanswered(keys: KvKeys, entries: Entries) -> dict[str, Entry]:
     """Return the entries with a query that has no answer yet, by the name of their node."""
     found = {}
     for key, entry in entries.items():
@@ -96,7 +96,9 @@ def unanswered(keys: Keys, entries: Entries) -> dict[str, Entry]:
     return found
 
 
-def answers(keys: Keys, entries: Mapping[str, Entry], in_use: RefHashes) -> Iterator[UpdateRecord]:
+def answers(
+    keys: KvKeys, entries: Mapping[str, Entry], in_use: RefHashes
+) -> Iterator[UpdateRecord]:
     """Yield the answers to the queries that `unanswered` has returned.
 
     `in_use` has to come from a list of the services that was made after the queries were read.

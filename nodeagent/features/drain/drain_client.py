@@ -17,12 +17,12 @@ from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.drain_records import Answer, Request
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.drain_records import DrainRequest, DrainStatus
+from nodeagent.steps.records.kv_keys import KvKeys
 
 POLL_INTERVAL_S = 0.2
 # For a server's first response, or an election; a machine that shuts down waits no longer.
-SILENCE_S = 30
+NO_RESPONSE_TIMEOUT_S = 30
 UNDRAIN_TIMEOUT_S = 90  # for a server to end a drain
 STOP_OLD_TASKS_S = 30  # on top of the time for new tasks: by default, old ones have 10 s to stop
 SHUTDOWN_MOVE_TIMEOUT_S = 60  # for new tasks, when the machine is shutting down
@@ -32,11 +32,11 @@ STOP_CONTAINERS_S = 15
 # Reserved before that, for the servers to give up new tasks and drain the node.
 GIVE_UP_S = 5
 
-Say = Callable[[str], None]
+ReportProgress = Callable[[str], None]
 
 
 @dataclass(frozen=True)
-class Drainer:
+class DrainClient:
     """Manages the drain request of one node. Methods raise HostError if Consul does not answer."""
 
     spec: Spec
@@ -44,10 +44,10 @@ class Drainer:
     node: str
 
     @property
-    def _keys(self) -> Keys:
-        return Keys(self.spec.key_prefix)
+    def _keys(self) -> KvKeys:
+        return KvKeys(self.spec.key_prefix)
 
-    def has_able_server(self) -> bool:
+    def is_drain_supported(self) -> bool:
         """Whether the Swarm is native, and a server that handles drain requests is alive."""
         if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
             return False
@@ -58,38 +58,38 @@ class Drainer:
             for each in servers
         )
 
-    def machine(self) -> str:
+    def machine_id(self) -> str:
         """Return the node's id in Consul; "" if it is not alive in gossip."""
         members = self.host.consul.members()
         ids = [each.node_id for each in members if each.alive and each.name == self.node]
         return ids[0] if ids else ""
 
-    def request(self) -> Request | None:
-        return Request.parse(self._read_key(self._keys.drain(self.node)))
+    def current_request(self) -> DrainRequest | None:
+        return DrainRequest.parse(self._read_key(self._keys.drain_request(self.node)))
 
-    def ask(self, reason: str, timeout_s: int, *, is_forced: bool) -> Request:
+    def request_drain(self, reason: str, timeout_s: int, *, is_forced: bool) -> DrainRequest:
         """Write a new request, in place of any earlier one, and return it."""
         id_ = str(int(self.host.clock.now() * 1000))
-        request = Request(id_, reason, self.machine(), timeout_s, is_forced)
-        self.host.consul.transact(Op("set", self._keys.drain(self.node), request.dump()))
+        request = DrainRequest(id_, reason, self.machine_id(), timeout_s, is_forced)
+        self.host.consul.transact(Op("set", self._keys.drain_request(self.node), request.dump()))
         return request
 
-    def take_back(self) -> None:
-        self.host.consul.transact(Op("delete", self._keys.drain(self.node)))
+    def cancel_request(self) -> None:
+        self.host.consul.transact(Op("delete", self._keys.drain_request(self.node)))
 
-    def follow(self, request: Request, report_progress: Say) -> Answer:
+    def wait_for_drain(self, request: DrainRequest, report_progress: ReportProgress) -> DrainStatus:
         """Wait for the drain, and return its last status.
 
         That has the state `moving` after a timeout, and `silent` if no server has responded.
         """
         clock = self.host.clock
         last_response_s = clock.monotonic()
-        is_shutting_down = request.why in drain_records.SHUTDOWN_REASONS
-        last = Answer(request.id, "silent", "no server answers")
+        is_shutting_down = request.reason in drain_records.SHUTDOWN_REASONS
+        last = DrainStatus(request.id, "silent", "no server answers")
         timeout_s = request.timeout_s + STOP_OLD_TASKS_S
         for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=timeout_s):
             try:
-                status = Answer.parse(self._read_key(self._keys.drained(self.node)))
+                status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
             except HostError:
                 status = None
             if status is not None and status.id == request.id:
@@ -98,15 +98,15 @@ class Drainer:
                 if status != last:
                     report_progress(status.message)
                 last, last_response_s = status, clock.monotonic()
-            elif is_shutting_down and clock.monotonic() - last_response_s > SILENCE_S:
-                return Answer(request.id, "silent", "no server answers")
+            elif is_shutting_down and clock.monotonic() - last_response_s > NO_RESPONSE_TIMEOUT_S:
+                return DrainStatus(request.id, "silent", "no server answers")
         return last
 
-    def wait_until_back(self) -> bool:
+    def wait_until_undrained(self) -> bool:
         """Return whether the servers have ended the drain in time, after it was cancelled."""
         clock = self.host.clock
         for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=UNDRAIN_TIMEOUT_S):
-            if not self._read_key(self._keys.drained(self.node)):
+            if not self._read_key(self._keys.drain_status(self.node)):
                 return True
         return False
 
@@ -114,7 +114,9 @@ class Drainer:
         return self.host.consul.get(key).get(key, ABSENT).value
 
 
-def announce(client: Drainer, reason: str, deadline: float = math.inf) -> Request | None:
+def request_shutdown_drain(
+    client: DrainClient, reason: str, deadline: float = math.inf
+) -> DrainRequest | None:
     """Request a drain because this machine shuts down; return the request to wait for, if any.
 
     An earlier request stays in force: a node that its owner has drained is still drained after a
@@ -125,15 +127,15 @@ def announce(client: Drainer, reason: str, deadline: float = math.inf) -> Reques
         return None
     has_tasks = host.engine.has_tasks()
     is_leaving_for_good = client.spec.is_disposable and reason != drain_records.REBOOT
-    if not (has_tasks or is_leaving_for_good) or not client.has_able_server():
+    if not (has_tasks or is_leaving_for_good) or not client.is_drain_supported():
         return None
-    request = client.request()
-    has_own_request = request is not None and request.machine_id == client.machine()
+    request = client.current_request()
+    has_own_request = request is not None and request.machine_id == client.machine_id()
     if not has_own_request or (
-        is_leaving_for_good and request and request.why not in drain_records.SHUTDOWN_REASONS
+        is_leaving_for_good and request and request.reason not in drain_records.SHUTDOWN_REASONS
     ):
         host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
         left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
         timeout_s = int(max(min(left_s, SHUTDOWN_MOVE_TIMEOUT_S), 0))
-        request = client.ask(reason, timeout_s, is_forced=True)
+        request = client.request_drain(reason, timeout_s, is_forced=True)
     return request if has_tasks else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_services import SwarmService
 
@@ -21,13 +21,13 @@ _OVERRIDDEN = {"Order": "start-first", "FailureAction": "pause"}  # in `UpdateCo
 
 
 def has_label(spec: JsonObject | None) -> bool:
-    return MOVE_LABEL in section(spec or {}, "Labels")
+    return MOVE_LABEL in nested_object(spec or {}, "Labels")
 
 
 def read(spec: JsonObject | None) -> JsonObject:
     """Return the label's JSON; an empty object if the label is missing or damaged."""
     try:
-        label = json_text.parse(section(spec or {}, "Labels").get(MOVE_LABEL, ""))
+        label = json_text.parse(nested_object(spec or {}, "Labels").get(MOVE_LABEL, ""))
     except ValueError:
         return {}
     return label if isinstance(label, dict) else {}
@@ -42,15 +42,15 @@ def owners_spec(spec: JsonObject) -> JsonObject:
     del spec["Labels"][MOVE_LABEL]
     if label.get("phase") not in ("moving", "stopping"):
         return spec
-    placement = section(spec, "TaskTemplate", "Placement")
+    placement = nested_object(spec, "TaskTemplate", "Placement")
     added = label.get("constraints", ())
     constraints = [each for each in placement.get("Constraints", ()) if each not in added]
     _set_or_remove(placement, "Constraints", constraints or None)
     if placement.get("Platforms") == _NO_PLATFORM:
-        _set_or_remove(placement, "Platforms", section(label, "placement").get("Platforms"))
+        _set_or_remove(placement, "Platforms", nested_object(label, "placement").get("Platforms"))
     if not placement and "placement" not in label:
         spec["TaskTemplate"].pop("Placement", None)
-    if _OVERRIDDEN.items() <= section(spec, "UpdateConfig").items():
+    if _OVERRIDDEN.items() <= nested_object(spec, "UpdateConfig").items():
         _set_or_remove(spec, "UpdateConfig", label.get("update"))
     return spec
 
@@ -64,7 +64,7 @@ def previous_spec(service: SwarmService) -> JsonObject | None:
         return previous
     for spec in (service.spec, service.previous):
         if has_label(spec):
-            return section(read(spec), "previous") or None
+            return nested_object(read(spec), "previous") or None
     return previous
 
 

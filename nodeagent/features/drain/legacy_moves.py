@@ -16,12 +16,12 @@ from nodeagent.features.drain.move_records import PORTS
 from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm_services import SwarmTask, endpoint_of
-from nodeagent.steps.records.drain_records import MOVE_S
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.machine.swarm_services import SwarmTask, endpoint_settings
+from nodeagent.steps.records.drain_records import MOVE_TIMEOUT_S
+from nodeagent.steps.records.kv_keys import KvKeys
 
 
-def plan(keys: Keys, workload: Workload, now: float) -> list[Change]:
+def plan(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
     """Return the update that a service needs because of such a move, if any."""
     if workload.refusal:
         return []
@@ -52,7 +52,7 @@ def moved_tasks(workload: Workload) -> list[SwarmTask]:
     return moved
 
 
-def _remove_label(keys: Keys, workload: Workload, now: float) -> list[Change]:
+def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
     """Return the update that restores the owner's spec; nothing while that would do harm."""
     service = workload.service
     spec = legacy_move_label.owners_spec(service.spec)
@@ -67,7 +67,7 @@ def _remove_label(keys: Keys, workload: Workload, now: float) -> list[Change]:
             return []
         # Of two tasks that suit the spec, the Swarm may keep the one that does not run yet.
         is_starting = task.slot in running_slots and bool(task.node_id) and not task.is_running
-        if is_starting and _move_age_s(legacy_move_label.read(service.spec), now) < MOVE_S:
+        if is_starting and _move_age_s(legacy_move_label.read(service.spec), now) < MOVE_TIMEOUT_S:
             return []
     return [service_updates.update(keys, workload, spec, f"give {workload.name} its own spec back")]
 
@@ -75,9 +75,9 @@ def _remove_label(keys: Keys, workload: Workload, now: float) -> list[Change]:
 def _move_age_s(label: JsonObject, now: float) -> float:
     """Return how long ago the move in a label began; the move's timeout if that is unknown."""
     try:
-        return abs(now - json_text.time_of(label.get("since")))
+        return abs(now - json_text.valid_seconds(label.get("since")))
     except (ValueError, TypeError):
-        return MOVE_S
+        return MOVE_TIMEOUT_S
 
 
 def _has_outdated_ports(workload: Workload) -> bool:
@@ -90,7 +90,7 @@ def _has_outdated_ports(workload: Workload) -> bool:
         return False
     if service.has_new_endpoint:
         return True
-    _, ports = endpoint_of(service.spec)
+    _, ports = endpoint_settings(service.spec)
     host_ports = [port for port in ports if port.get("PublishMode") == "host"]
     return not all(_are_same_ports(host_ports, task.ports) for task in tasks)
 

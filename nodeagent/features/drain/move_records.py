@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from nodeagent.machine import records
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm_services import SwarmService, force_update, with_force_update
+from nodeagent.machine.swarm_services import SwarmService, force_update_counter, with_force_update
 
 # The causes of an update, other than a node's drain.
 BALANCE = "balance"
@@ -63,7 +63,7 @@ class MoveRecord:
         """
         if service.previous is not None or service.version == self.version or self.is_repeated:
             return False
-        is_earlier_spec = force_update(service.spec) == self.counters[1]
+        is_earlier_spec = force_update_counter(service.spec) == self.counters[1]
         return is_earlier_spec and spec_digest(service.spec) == self.digest
 
     def _force_update_counters(self, service: SwarmService) -> tuple[int, int] | None:
@@ -72,7 +72,7 @@ class MoveRecord:
             return None
         if {spec_digest(service.spec), spec_digest(service.previous)} != {self.digest}:
             return None
-        return force_update(service.spec), force_update(service.previous)
+        return force_update_counter(service.spec), force_update_counter(service.previous)
 
 
 def spec_digest(spec: JsonObject) -> str:

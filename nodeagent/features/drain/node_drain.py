@@ -14,10 +14,10 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.swarm_changes import SetSwarmNode
 from nodeagent.features.drain import legacy_moves
 from nodeagent.features.drain.workloads import Workload
-from nodeagent.machine.durations import span
+from nodeagent.machine.durations import format_duration
 from nodeagent.machine.model import SwarmNode
 from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.drain_records import HOLD_LABEL, Answer, Hold, Request
+from nodeagent.steps.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
 from nodeagent.steps.swarm import swarm_nodes
 
 # Stored in `Cordon.unmovable`, and compared by servers of all releases: it must not be reworded.
@@ -30,16 +30,16 @@ class Drain:
     """A node that is to be drained, or has been."""
 
     node: SwarmNode
-    request: Request | None  # None: the drain has ended, so the cordon is to be removed
+    request: DrainRequest | None  # None: the drain has ended, so the cordon is to be removed
     swarm: Sequence[SwarmNode]
     workloads: Sequence[Workload]  # all of the Swarm
     now: float  # in s since 1970
     has_attachments: bool  # a standalone container on it is on an overlay network
 
     @cached_property
-    def cordon(self) -> Hold | None:
+    def cordon(self) -> Cordon | None:
         """The node's cordon, if it is for this request; None before the node is paused."""
-        cordon = Hold.of(self.node)
+        cordon = Cordon.from_node(self.node)
         is_ours = cordon is not None and self.request is not None and cordon.id == self.request.id
         return cordon if is_ours else None
 
@@ -62,7 +62,10 @@ class Drain:
 
     @property
     def is_paused(self) -> bool:
-        return self.cordon is not None and self.cordon.has == self.node.availability == "pause"
+        return (
+            self.cordon is not None
+            and self.cordon.availability == self.node.availability == "pause"
+        )
 
     @cached_property
     def target_nodes(self) -> list[SwarmNode]:
@@ -105,14 +108,14 @@ class Drain:
         """
         assert self.cordon is not None
         if self.is_stopped:
-            return self.cordon.had
-        if self.cordon.why != drain_records.REBOOT:
+            return self.cordon.original_availability
+        if self.cordon.reason != drain_records.REBOOT:
             return "drain"
         if self.has_attachments:
-            return self.cordon.had
+            return self.cordon.original_availability
         local_services = [each for each in self.workloads if self.node.id in each.running_by_node]
         has_data = any(map(self._stays_with_its_data, local_services))
-        return self.cordon.had if has_data or not self.target_nodes else "drain"
+        return self.cordon.original_availability if has_data or not self.target_nodes else "drain"
 
     def has_moved(self, workload: Workload) -> bool:
         """Whether the service was updated for this drain."""
@@ -140,7 +143,7 @@ class Drain:
 
     def _stays_with_its_data(self, workload: Workload) -> bool:
         """Whether the node is only rebooted, and the service would start elsewhere without data."""
-        if self.cordon is None or self.cordon.why != drain_records.REBOOT:
+        if self.cordon is None or self.cordon.reason != drain_records.REBOOT:
             return False
         return workload.is_replicated and workload.has_writable_mount and not workload.constraints
 
@@ -153,7 +156,7 @@ def is_usable(node: SwarmNode) -> bool:
 def _keeps_its_tasks(node: SwarmNode) -> bool:
     """Whether a node's tasks will stay: it is usable, or was paused by hand."""
     if node.availability == "pause":
-        return HOLD_LABEL not in node.labels
+        return CORDON_LABEL not in node.labels
     return is_usable(node)
 
 
@@ -182,7 +185,7 @@ def _plan_node(
     if cordon is None:
         yield _pause(node, request, drain.now)
         return
-    if node.availability != cordon.has:
+    if node.availability != cordon.availability:
         yield _accept_manual_availability(node, cordon)
         return
     checked = _with_unmovable_services(drain, cordon, is_swarm_stable=is_swarm_stable)
@@ -193,49 +196,54 @@ def _plan_node(
     if not drain.is_paused or any(map(drain.has_moved, updated)):
         return
     availability = drain.final_availability
-    if availability == cordon.has or (drain.awaited_services and not drain.is_stopped):
+    if availability == cordon.availability or (drain.awaited_services and not drain.is_stopped):
         return
     reason = f"keep the tasks on {node.name}: {cordon.problem or 'it is only rebooted'}"
     if availability == "drain":
         reason = f"drain {node.name}"
-    yield _write_cordon(node, replace(cordon, has=availability), reason)
+    yield _write_cordon(node, replace(cordon, availability=availability), reason)
 
 
-def _pause(node: SwarmNode, request: Request, now: float) -> Change:
+def _pause(node: SwarmNode, request: DrainRequest, now: float) -> Change:
     """Pause a node for a request; one that is drained stays so."""
-    cordon = Hold(
+    cordon = Cordon(
         id=request.id,
-        why=request.why,
-        had=drain_records.owners_availability(node),
-        has="drain" if node.availability == "drain" else "pause",
+        reason=request.reason,
+        original_availability=drain_records.availability_without_cordon(node),
+        availability="drain" if node.availability == "drain" else "pause",
         since=now,
     )
-    return _write_cordon(node, cordon, f"keep new tasks off {node.name} ({request.why})")
+    return _write_cordon(node, cordon, f"keep new tasks off {node.name} ({request.reason})")
 
 
-def _accept_manual_availability(node: SwarmNode, cordon: Hold) -> Change:
+def _accept_manual_availability(node: SwarmNode, cordon: Cordon) -> Change:
     """Accept an availability that somebody has set by hand as the node's own."""
     problem = ""
     if node.availability != "drain":
         problem = f"somebody has set its availability to {node.availability}"
-    cordon = replace(cordon, had=node.availability, has=node.availability, problem=problem)
+    cordon = replace(
+        cordon,
+        original_availability=node.availability,
+        availability=node.availability,
+        problem=problem,
+    )
     reason = f"record that somebody has set {node.name} to {node.availability}"
     return _write_cordon(node, cordon, reason)
 
 
 def _uncordon(node: SwarmNode) -> Change:
     """Remove a node's cordon, and restore its availability."""
-    labels = {name: value for name, value in node.labels.items() if name != HOLD_LABEL}
-    availability = drain_records.owners_availability(node)
+    labels = {name: value for name, value in node.labels.items() if name != CORDON_LABEL}
+    availability = drain_records.availability_without_cordon(node)
     reason = f"give {node.name} its availability back: {availability}"
     return SetSwarmNode(node, availability, labels, reason)
 
 
-def _write_cordon(node: SwarmNode, cordon: Hold, reason: str) -> Change:
-    return SetSwarmNode(node, cordon.has, cordon.added_to(node.labels), reason)
+def _write_cordon(node: SwarmNode, cordon: Cordon, reason: str) -> Change:
+    return SetSwarmNode(node, cordon.availability, cordon.added_to(node.labels), reason)
 
 
-def _with_unmovable_services(drain: Drain, cordon: Hold, *, is_swarm_stable: bool) -> Hold:
+def _with_unmovable_services(drain: Drain, cordon: Cordon, *, is_swarm_stable: bool) -> Cordon:
     """Return the cordon with the services added whose move is given up."""
     unmovable = dict(cordon.unmovable)
     problem = cordon.problem
@@ -261,30 +269,32 @@ def _move_failure(drain: Drain, workload: Workload) -> str:
     if workload.is_being_deployed and is_stuck and not is_own_update:
         return "its deployment has not ended"
     if not drain.is_within_timeout:
-        return f"its new task does not run after {span(drain.request.timeout_s)}"
+        return f"its new task does not run after {format_duration(drain.request.timeout_s)}"
     return ""
 
 
-def drain_status(drain: Drain, updated: Sequence[Workload]) -> Answer | None:
+def drain_status(drain: Drain, updated: Sequence[Workload]) -> DrainStatus | None:
     """Return the progress of a drain; None before it has begun."""
     cordon, node = drain.cordon, drain.node
     if cordon is None:
         return None
     awaited = [workload for workload in updated if drain.has_moved(workload)]
     if drain.is_stopped:
-        is_over = not awaited and node.availability == cordon.had
-        return Answer(cordon.id, "stopped" if is_over else "moving", cordon.problem)
+        is_over = not awaited and node.availability == cordon.original_availability
+        return DrainStatus(cordon.id, "stopped" if is_over else "moving", cordon.problem)
     if awaited := drain.awaited_services or awaited:
         names = _join_names([workload.name for workload in awaited])
-        return Answer(cordon.id, "moving", f"waiting for the new tasks of {names}")
+        return DrainStatus(cordon.id, "moving", f"waiting for the new tasks of {names}")
     stopping = [each.name for each in drain.workloads if _has_task_stopping_on(each, node)]
     if stopping and node.state == swarm_nodes.READY:
         names = _join_names(stopping)
-        return Answer(cordon.id, "moving", f"waiting for the old tasks of {names} to end")
-    messages = [f"{node.name} {'is drained' if cordon.has == 'drain' else 'keeps its tasks'}"]
+        return DrainStatus(cordon.id, "moving", f"waiting for the old tasks of {names} to end")
+    messages = [
+        f"{node.name} {'is drained' if cordon.availability == 'drain' else 'keeps its tasks'}"
+    ]
     for name, reason in list(cordon.unmovable.items())[:_MAX_NAMES]:
         messages.append(f"{name} was not moved first: {reason}")
-    return Answer(cordon.id, "done", "; ".join(messages))
+    return DrainStatus(cordon.id, "done", "; ".join(messages))
 
 
 def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:

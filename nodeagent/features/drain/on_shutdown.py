@@ -34,7 +34,7 @@ _EXEC_STOP_SCRIPT = (
 )
 _STOP_TIMEOUT_S = drain_client.SHUTDOWN_MOVE_TIMEOUT_S + drain_client.STOP_OLD_TASKS_S + 10
 #: This unit has no process. systemd stops it before the units in its `After=`, and waits for it.
-AT_SHUTDOWN = StartTransientUnit(
+SHUTDOWN_UNIT = StartTransientUnit(
     paths.SHUTDOWN_DRAIN_UNIT,
     "move this node's tasks when it goes down",
     ("true",),
@@ -60,7 +60,7 @@ class ShutdownDrain:
     _has_created_unit: bool = False  # in this process; the unit outlives a restart of the agent
     _is_polling_wanted: threading.Event = field(default_factory=threading.Event)
 
-    def follow(self, spec: NodeSpec, _cycle: Cycle) -> None:
+    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
         """Take the current spec after a round, and make sure that the shutdown unit is active."""
         self._spec = spec
         if spec.is_disposable:
@@ -76,21 +76,23 @@ class ShutdownDrain:
 
     def _ensure_unit(self) -> None:
         """Create the unit if it is gone, or may have the script of another release."""
-        if self.host.systemd.unit(AT_SHUTDOWN.unit).is_active:
+        if self.host.systemd.unit(SHUTDOWN_UNIT.unit).is_active:
             if self._has_created_unit:
                 return
-            self.host.systemd.stop(AT_SHUTDOWN.unit)
-        AT_SHUTDOWN.apply(self.host)
+            self.host.systemd.stop(SHUTDOWN_UNIT.unit)
+        SHUTDOWN_UNIT.apply(self.host)
         self._has_created_unit = True
 
     def run(self, stop: threading.Event) -> None:
         """Poll a disposable machine's provider until `stop`; back off while none answers."""
         interval_s = NOTICE_POLL_S
         while self._is_polling_wanted.wait() and not stop.is_set():
-            interval_s = NOTICE_POLL_S if self.look() else min(2 * interval_s, MAX_NOTICE_POLL_S)
+            interval_s = (
+                NOTICE_POLL_S if self.poll_provider() else min(2 * interval_s, MAX_NOTICE_POLL_S)
+            )
             stop.wait(interval_s)
 
-    def look(self) -> bool:
+    def poll_provider(self) -> bool:
         """Have the node drained while there is a notice; return False if no provider answers."""
         notice = self.ask_provider()
         if notice is None or self._spec is None:
@@ -100,21 +102,23 @@ class ShutdownDrain:
         if notice.reason and notice.reason != self._notice_reason:
             log.warning("the provider takes this machine away: %s", notice.reason)
             self._notice_reason = notice.reason
-        client = drain_client.Drainer(self._spec, self.host, self.host.network.hostname())
+        client = drain_client.DrainClient(self._spec, self.host, self.host.network.hostname())
         try:
-            request = client.request()
+            request = client.current_request()
             if notice.reason:
                 # At each poll: a machine for a warm pool gets its notice before it has joined.
-                is_own = request is not None and request.machine_id == client.machine()
+                is_own = request is not None and request.machine_id == client.machine_id()
                 if (
                     request is None
                     or not is_own
-                    or request.why not in drain_records.SHUTDOWN_REASONS
+                    or request.reason not in drain_records.SHUTDOWN_REASONS
                 ):
-                    drain_client.announce(client, drain_records.TERMINATION_NOTICE, notice.deadline)
-            elif request and request.why == drain_records.TERMINATION_NOTICE:
+                    drain_client.request_shutdown_drain(
+                        client, drain_records.TERMINATION_NOTICE, notice.deadline
+                    )
+            elif request and request.reason == drain_records.TERMINATION_NOTICE:
                 log.info("the provider has withdrawn its termination notice")
-                client.take_back()
+                client.cancel_request()
             self._notice_reason = notice.reason
         except HostError as error:
             log.debug("%s", error)

@@ -20,10 +20,10 @@ from nodeagent.features.drain.move_records import BALANCE
 from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine import records
 from nodeagent.machine.model import Entry, SwarmNode
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
-SETTLE_S = 60  # after nodes have come or gone: more may be about to
-REST_S = 10  # from the beginning of one move to that of the next, at least
+NODE_CHANGE_DELAY_S = 60  # after nodes have come or gone: more may be about to
+MIN_MOVE_INTERVAL_S = 10  # from the beginning of one move to that of the next, at least
 
 Unevenness = list[int]  # of one service's tasks, then of all: see `_unevenness`
 
@@ -41,7 +41,7 @@ class RebalanceRecord:
 class Rebalancer:
     """Plans the next move, in a Swarm in which no node is being drained or updated."""
 
-    keys: Keys
+    keys: KvKeys
     entry: Entry  # holds the `RebalanceRecord`
     swarm: Sequence[SwarmNode]
     workloads: Sequence[Workload]
@@ -55,9 +55,9 @@ class Rebalancer:
         if (
             record is None
             or record.nodes_digest != digest
-            or record.next_move_at > self.now + SETTLE_S
+            or record.next_move_at > self.now + NODE_CHANGE_DELAY_S
         ):
-            record = RebalanceRecord(digest, self.now + SETTLE_S, tried={})
+            record = RebalanceRecord(digest, self.now + NODE_CHANGE_DELAY_S, tried={})
             return change(self._write_record(record, "record which nodes can have tasks now"))
         for workload in self.workloads:
             if workload.service.is_updating:
@@ -82,7 +82,9 @@ class Rebalancer:
             if self.now < record.next_move_at:
                 return done("tasks are spread in a moment", is_pending=True)
             record = replace(
-                record, next_move_at=self.now + REST_S, tried={**tried, id_: unevenness}
+                record,
+                next_move_at=self.now + MIN_MOVE_INTERVAL_S,
+                tried={**tried, id_: unevenness},
             )
             reason = f"spread the tasks of {workload.name}"
             return change(

@@ -10,11 +10,11 @@ from nodeagent.features.drain import legacy_moves, move_records, service_updates
 from nodeagent.features.drain.node_drain import NO_SUITABLE_NODE, Drain
 from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine.model import Entries
-from nodeagent.steps.records.drain_records import MOVE_S
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.drain_records import MOVE_TIMEOUT_S
+from nodeagent.steps.records.kv_keys import KvKeys
 
 
-def plan(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) -> list[Change]:
+def plan(keys: KvKeys, workload: Workload, drains: Sequence[Drain], now: float) -> list[Change]:
     """Return the next update of one service, if it needs any."""
     is_move_wanted = _is_move_wanted(workload, drains, now)
     return (
@@ -27,13 +27,13 @@ def plan(keys: Keys, workload: Workload, drains: Sequence[Drain], now: float) ->
 def is_moving(workload: Workload, now: float) -> bool:
     """Whether a recent update has tasks that may yet fail; the server checks often meanwhile."""
     record = workload.valid_record
-    if record is None or workload.refusal or abs(now - record.since) > MOVE_S:
+    if record is None or workload.refusal or abs(now - record.since) > MOVE_TIMEOUT_S:
         return False
     return workload.has_surplus_tasks or workload.service.is_updating
 
 
 def delete_outdated_records(
-    keys: Keys, entries: Entries, workloads: Sequence[Workload], drains: Sequence[Drain]
+    keys: KvKeys, entries: Entries, workloads: Sequence[Workload], drains: Sequence[Drain]
 ) -> Iterator[Change]:
     outdated = {key for key in entries if key.startswith(keys.moves)}
     for workload in workloads:
@@ -47,7 +47,7 @@ def delete_outdated_records(
 
 
 def _move_off_drained_nodes(
-    keys: Keys, workload: Workload, drains: Sequence[Drain], now: float
+    keys: KvKeys, workload: Workload, drains: Sequence[Drain], now: float
 ) -> list[Change]:
     """Return the update that moves a service off the nodes being drained, if it can move now."""
     leaving = []
@@ -77,7 +77,7 @@ def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> 
     if workload.move_error:
         return False
     if move_records.BALANCE in record.causes:
-        return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_S
+        return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_TIMEOUT_S
     for drain in drains:
         if drain.cordon is None or drain.is_stopped or not drain.has_moved(workload):
             continue

@@ -16,16 +16,16 @@ from nodeagent.converge.swarm_changes import UpdateService
 from nodeagent.features.drain.move_records import MoveRecord, spec_digest
 from nodeagent.features.drain.workloads import Workload
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm_services import force_update, with_force_update
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.machine.swarm_services import force_update_counter, with_force_update
+from nodeagent.steps.records.kv_keys import KvKeys
 
 
 def replace_tasks(
-    keys: Keys, workload: Workload, causes: Iterable[str], now: float, reason: str
+    keys: KvKeys, workload: Workload, causes: Iterable[str], now: float, reason: str
 ) -> list[Change]:
     """Have the Swarm replace all tasks of a service."""
     service = workload.service
-    used = [force_update(service.spec), force_update(service.previous or {})]
+    used = [force_update_counter(service.spec), force_update_counter(service.previous or {})]
     used += [task.force_update for task in workload.tasks]
     force = max(used) + 1  # so that the new tasks differ from all earlier ones
     record = MoveRecord(
@@ -34,14 +34,14 @@ def replace_tasks(
         force=force,
         digest=spec_digest(service.spec),
         version=service.version,
-        counters=(force, force_update(service.spec)),
+        counters=(force, force_update_counter(service.spec)),
         previous=workload.previous_spec,
     )
     spec = with_force_update(service.spec, force)
     return [_write_record(keys, workload, record), update(keys, workload, spec, reason)]
 
 
-def follow_up(keys: Keys, workload: Workload, *, is_move_wanted: bool) -> list[Change]:
+def follow_up(keys: KvKeys, workload: Workload, *, is_move_wanted: bool) -> list[Change]:
     """Return the update that a service needs after its tasks were to be replaced, if any."""
     service, record = workload.service, workload.valid_record
     if record is None or workload.refusal:
@@ -51,11 +51,11 @@ def follow_up(keys: Keys, workload: Workload, *, is_move_wanted: bool) -> list[C
             return []
         spec = with_force_update(record.previous, record.counters[0])  # that of the running tasks
         return [update(keys, workload, spec, f"roll {workload.name} back, as its owner asks")]
-    force = force_update(service.spec)
+    force = force_update_counter(service.spec)
     if not is_move_wanted and _has_only_old_tasks_running(workload, record):
         # Only a rollback restores the exact spec of the old tasks: an Engine adds its defaults to
         # one that is written again, and then replaces them all.
-        counters = (force_update(service.previous or {}), force)
+        counters = (force_update_counter(service.previous or {}), force)
         undone = replace(record, version=service.version, counters=counters)
         reason = f"end the new tasks of {workload.name}; its old ones stay"
         return [_write_record(keys, workload, undone), update(keys, workload, None, reason)]
@@ -66,17 +66,17 @@ def follow_up(keys: Keys, workload: Workload, *, is_move_wanted: bool) -> list[C
     return [_write_record(keys, workload, repeated), update(keys, workload, service.spec, reason)]
 
 
-def update(keys: Keys, workload: Workload, spec: JsonObject | None, reason: str) -> Change:
+def update(keys: KvKeys, workload: Workload, spec: JsonObject | None, reason: str) -> Change:
     """Give a service a spec, or with None roll it back."""
     return UpdateService(workload.service, spec, reason, keys.refused_update(workload.service.id))
 
 
 def _has_only_old_tasks_running(workload: Workload, record: MoveRecord) -> bool:
     """Whether the recorded update is under way, and undoing it would end no task that runs."""
-    if force_update(workload.service.spec) != record.force or record.is_repeated:
+    if force_update_counter(workload.service.spec) != record.force or record.is_repeated:
         return False
     running = {task.force_update for task in workload.tasks if task.is_running}
-    return running == {force_update(workload.service.previous or {})}
+    return running == {force_update_counter(workload.service.previous or {})}
 
 
 def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
@@ -93,7 +93,7 @@ def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
     return ""
 
 
-def _write_record(keys: Keys, workload: Workload, record: MoveRecord) -> Change:
+def _write_record(keys: KvKeys, workload: Workload, record: MoveRecord) -> Change:
     reason = f"record the update of {workload.name}"
     return UpdateRecord(
         keys.move_record(workload.service.id), record.dump(), workload.entry.index, reason

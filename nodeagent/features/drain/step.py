@@ -32,9 +32,9 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmService
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.drain_records import HOLD_LABEL, Answer, Hold, Request
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Turn
+from nodeagent.steps.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateSlot
 from nodeagent.steps.swarm import manage_members, swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState, is_disposable, node_names
 
@@ -62,14 +62,14 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     boot_id = host.files.read(paths.BOOT_ID) or ""
     state = DrainState(node, has_rebooted=boot_of_request not in (None, boot_id))
     if state.has_rebooted:
-        key = Keys(spec.key_prefix).drain(node)
+        key = KvKeys(spec.key_prefix).drain_request(node)
         state = replace(state, own_request=host.consul.get(key).get(key, ABSENT))
     cluster = manage_members.observe_on_drain_server(spec, host)
     if cluster is None:
         return state
-    keys, now = Keys(spec.key_prefix), host.clock.now()
+    keys, now = KvKeys(spec.key_prefix), host.clock.now()
     services = host.engine.swarm_services()
-    is_cordoned = any(HOLD_LABEL in entry.labels for entry in cluster.swarm)
+    is_cordoned = any(CORDON_LABEL in entry.labels for entry in cluster.swarm)
     has_work = spec.balance or is_cordoned or bool(_requests_by_swarm_id(spec, cluster))
     are_tasks_listed = has_work or any(
         _may_need_update(keys, cluster, each, now) for each in services
@@ -86,20 +86,24 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     )
 
 
-def _may_need_update(keys: Keys, cluster: MembersState, service: SwarmService, now: float) -> bool:
+def _may_need_update(
+    keys: KvKeys, cluster: MembersState, service: SwarmService, now: float
+) -> bool:
     """Whether a move of this release or of 0.2.0 may have left something to do."""
-    if keys.no_earlier_moves not in cluster.entries:
+    if keys.no_legacy_moves not in cluster.entries:
         return True
     if legacy_move_label.has_label(service.spec) or legacy_move_label.has_label(service.previous):
         return True
     record = MoveRecord.parse(cluster.entry(keys.move_record(service.id)).value)
     if record is None:
         return False
-    return service.update != "completed" or abs(now - record.since) < drain_records.LONGEST_MOVE_S
+    return (
+        service.update != "completed" or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
+    )
 
 
 def diff(spec: NodeSpec, state: DrainState) -> Plan:
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     if state.has_rebooted:
         return change(*_cancel_shutdown_request(keys, state))
     cluster = state.cluster
@@ -128,7 +132,7 @@ def _plan_without_changes(
     spec: NodeSpec, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
 ) -> Plan:
     """Report what the drains wait for; if there is nothing, tasks may be rebalanced."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     statuses = [status for drain in drains if (status := node_drain.drain_status(drain, ()))]
     moving = [status.message for status in statuses if status.state == "moving"]
     is_moving = any(
@@ -136,7 +140,7 @@ def _plan_without_changes(
     )
     if moving or is_moving or any(drain.request is None for drain in drains):
         return done("; ".join(moving) or "a move of tasks ends", is_pending=True)
-    is_updating = bool(Turn.parse(cluster.entry(keys.update_turn).value).node)
+    is_updating = bool(UpdateSlot.parse(cluster.entry(keys.update_slot).value).node)
     if spec.balance and not is_updating:
         entry = cluster.entry(keys.balance)
         return rebalance.Rebalancer(
@@ -150,7 +154,7 @@ def _plan_without_changes(
 
 
 def _update_records(
-    keys: Keys, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
+    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
 ) -> Iterator[Change]:
     """Delete outdated move records, and record whether tasks moved by release 0.2.0 remain."""
     yield from service_selection.delete_outdated_records(
@@ -158,7 +162,7 @@ def _update_records(
     )
     if not (state.are_tasks_listed and state.workloads):
         return
-    key = keys.no_earlier_moves
+    key = keys.no_legacy_moves
     has_moved_tasks = any(map(legacy_moves.moved_tasks, state.workloads))
     if has_moved_tasks and key in cluster.entries:
         yield DeleteKeys((key,), "record that release 0.2.0 has moved tasks")
@@ -166,27 +170,27 @@ def _update_records(
         yield UpdateRecord(key, "yes", 0, "record that all tasks follow their services' ports")
 
 
-def _cancel_shutdown_request(keys: Keys, state: DrainState) -> Iterator[Change]:
+def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change]:
     """Delete the request that this node made at its shutdown, and its marker file."""
-    request = Request.parse(state.own_request.value)
-    if request is not None and request.why in drain_records.SHUTDOWN_REASONS:
+    request = DrainRequest.parse(state.own_request.value)
+    if request is not None and request.reason in drain_records.SHUTDOWN_REASONS:
         reason = "report to the servers that this node is up again"
-        yield DeleteKeys((keys.drain(state.node),), reason)
+        yield DeleteKeys((keys.drain_request(state.node),), reason)
     yield RemoveFile(paths.DRAINED_AT_SHUTDOWN)
 
 
-def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, Request]:
+def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, DrainRequest]:
     """Return the drain requests that are in force, by the nodes' ids in the Swarm."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     requests = {}
-    slot = Turn.parse(cluster.entry(keys.update_turn).value)
+    slot = UpdateSlot.parse(cluster.entry(keys.update_slot).value)
     if slot.availability and slot.phase in ("drain", "update"):
-        request = Request(str(slot.number), drain_records.UPDATE)
+        request = DrainRequest(str(slot.number), drain_records.UPDATE)
         if entry := _swarm_entry_for_request(cluster, slot.node, request):
             requests[entry.id] = request
     for node in node_names(spec, cluster):
-        requested = Request.parse(cluster.entry(keys.drain(node)).value)
-        status = Answer.parse(cluster.entry(keys.drained(node)).value)
+        requested = DrainRequest.parse(cluster.entry(keys.drain_request(node)).value)
+        status = DrainStatus.parse(cluster.entry(keys.drain_status(node)).value)
         if requested is None or (status and (status.id, status.state) == (requested.id, "stopped")):
             continue
         if entry := _swarm_entry_for_request(cluster, node, requested):
@@ -195,7 +199,7 @@ def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, Re
 
 
 def _swarm_entry_for_request(
-    cluster: MembersState, node: str, request: Request
+    cluster: MembersState, node: str, request: DrainRequest
 ) -> SwarmNode | None:
     """Return the entry in the Swarm that a request is about; None for one of an earlier machine."""
     machine_ids = [each.node_id for each in cluster.members if each.alive and each.name == node]
@@ -207,7 +211,7 @@ def _swarm_entry_for_request(
             cluster.swarm_entries(node), swarm_nodes.registered_id(registration)
         )
     for entry in cluster.swarm_entries(node):  # a Consul that stops loses its registrations
-        cordon = Hold.of(entry)
+        cordon = Cordon.from_node(entry)
         if cordon is not None and cordon.id == request.id:
             return entry
     return None
@@ -221,7 +225,7 @@ def _collect_drains(
     drains = []
     for entry in cluster.swarm:
         request = requests.get(entry.id)
-        if request is not None or HOLD_LABEL in entry.labels:
+        if request is not None or CORDON_LABEL in entry.labels:
             is_attached = entry.id in state.attached_nodes
             drains.append(
                 node_drain.Drain(
@@ -238,28 +242,30 @@ def _report_progress(
     updated: Sequence[Workload],
 ) -> Iterator[Change]:
     """Report the progress of each node's request, and delete the requests that have ended."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     for node in node_names(spec, cluster):
-        request = Request.parse(cluster.entry(keys.drain(node)).value)
-        stored = cluster.entry(keys.drained(node))
+        request = DrainRequest.parse(cluster.entry(keys.drain_request(node)).value)
+        stored = cluster.entry(keys.drain_status(node))
         own_drains = [drain for drain in drains if drain.node.name == node]
         if request is None:
             is_cordoned = any(drain.request is None for drain in own_drains)
-            if keys.drained(node) in cluster.entries and not is_cordoned:
-                yield DeleteKeys((keys.drained(node),), f"report to {node} that its drain is over")
+            if keys.drain_status(node) in cluster.entries and not is_cordoned:
+                yield DeleteKeys(
+                    (keys.drain_status(node),), f"report to {node} that its drain is over"
+                )
             continue
-        is_shutdown = request.why in drain_records.SHUTDOWN_REASONS
+        is_shutdown = request.reason in drain_records.SHUTDOWN_REASONS
         if is_shutdown and not is_disposable(spec, cluster, node) and cluster.is_gone(node):
             # So the node gets tasks as soon as it is back, without having to cancel its request.
-            yield DeleteKeys((keys.drain(node),), f"{node} has gone down")
+            yield DeleteKeys((keys.drain_request(node),), f"{node} has gone down")
             continue
         for drain in own_drains:
             status = node_drain.drain_status(drain, updated) if drain.request == request else None
             if status is not None and status.dump() != stored.value:
-                yield _write_status(keys.drained(node), stored, status, node)
+                yield _write_status(keys.drain_status(node), stored, status, node)
 
 
-def _write_status(key: str, stored: Entry, status: Answer, node: str) -> Change:
+def _write_status(key: str, stored: Entry, status: DrainStatus, node: str) -> Change:
     return UpdateRecord(key, status.dump(), stored.index, f"report to {node}: {status.message}")
 
 

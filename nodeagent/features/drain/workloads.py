@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from nodeagent.features.drain import legacy_move_label
 from nodeagent.features.drain.move_records import MoveRecord
-from nodeagent.machine.consul_api import section
-from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode, short_name
-from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode, short_hostname
+from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update_counter
+from nodeagent.steps.records.kv_keys import KvKeys
 
 _MAX_ERROR_LENGTH = 160
 _CONSTRAINT = re.compile(r"\s*(\S+?)\s*(==|!=)\s*(.*?)\s*")
@@ -46,15 +46,15 @@ class Workload:
 
     @property
     def template(self) -> JsonObject:
-        return section(legacy_move_label.owners_spec(self.service.spec), "TaskTemplate")
+        return nested_object(legacy_move_label.owners_spec(self.service.spec), "TaskTemplate")
 
     @property
     def constraints(self) -> list[str]:
-        return list(section(self.template, "Placement").get("Constraints") or ())
+        return list(nested_object(self.template, "Placement").get("Constraints") or ())
 
     @property
     def is_replicated(self) -> bool:
-        return "Replicated" in section(self.service.spec, "Mode")
+        return "Replicated" in nested_object(self.service.spec, "Mode")
 
     @property
     def is_start_first(self) -> bool:
@@ -63,15 +63,17 @@ class Workload:
         A task that the Swarm would not restart is a job: it must not be repeated, and does not
         count.
         """
-        if section(self.template, "RestartPolicy").get("Condition") == "none":
+        if nested_object(self.template, "RestartPolicy").get("Condition") == "none":
             return False
-        update_config = section(legacy_move_label.owners_spec(self.service.spec), "UpdateConfig")
+        update_config = nested_object(
+            legacy_move_label.owners_spec(self.service.spec), "UpdateConfig"
+        )
         return self.is_replicated and update_config.get("Order") == "start-first"
 
     @property
     def has_writable_mount(self) -> bool:
         """Whether it has a volume or a bind mount that is not read-only."""
-        mounts = section(self.template, "ContainerSpec").get("Mounts") or ()
+        mounts = nested_object(self.template, "ContainerSpec").get("Mounts") or ()
         return any(not mount.get("ReadOnly") and mount.get("Type") != "tmpfs" for mount in mounts)
 
     @property
@@ -141,7 +143,9 @@ class Workload:
             last = max(failed, key=lambda task: task.changed_at)
             return last.error[:_MAX_ERROR_LENGTH] or "it has ended"
         # The Swarm may keep no history of tasks.
-        is_paused = self.service.is_paused and force_update(self.service.spec) == record.force
+        is_paused = (
+            self.service.is_paused and force_update_counter(self.service.spec) == record.force
+        )
         return "it has ended" if is_paused or record.is_rolled_back_by_swarm(self.service) else ""
 
     def may_run_on(self, node: SwarmNode) -> bool:
@@ -150,7 +154,7 @@ class Workload:
 
 
 def collect(
-    services: Iterable[SwarmService], tasks: Iterable[SwarmTask], keys: Keys, entries: Entries
+    services: Iterable[SwarmService], tasks: Iterable[SwarmTask], keys: KvKeys, entries: Entries
 ) -> list[Workload]:
     """Return the services sorted by name, each with its tasks and its records in Consul."""
     by_service: dict[str, list[SwarmTask]] = {}
@@ -184,7 +188,7 @@ def _excludes(constraint: str, node: SwarmNode) -> bool:
         return False
     key, operator, value = match.groups()
     if key == "node.hostname":
-        value = short_name(value)
+        value = short_hostname(value)
     attributes = {"node.id": node.id, "node.hostname": node.name, "node.role": node.role}
     if key.startswith("node.labels."):
         attributes[key] = node.labels.get(key.removeprefix("node.labels."), "")

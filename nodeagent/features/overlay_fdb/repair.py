@@ -18,7 +18,13 @@ from dataclasses import dataclass, field
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.overlay_fdb import Endpoints, Neighbour, Overlays, Row, Tables
+from nodeagent.machine.overlay_fdb import (
+    FdbEntry,
+    Neighbour,
+    OverlayEndpoints,
+    Overlays,
+    OverlayTables,
+)
 from nodeagent.machine.protocols import Clock, Files
 
 log = logging.getLogger(__name__)
@@ -28,21 +34,27 @@ MAX_INTERVAL_S = 60.0
 QUERY_INTERVAL_S = 3600.0  # between two queries to the Engine while the tables look right
 
 
-def missing_entries(tables: Tables, endpoints: Endpoints, seen: Collection[Row] = ()) -> set[Row]:
+def missing_entries(
+    tables: OverlayTables, endpoints: OverlayEndpoints, seen: Collection[FdbEntry] = ()
+) -> set[FdbEntry]:
     """Return the FDB entries that neighbours need and lack; `seen` has those of earlier checks."""
     needed = set()
     for device, mac, address in tables.neighbours:
         if endpoints.nodes.get(address):
-            needed.add(Row(device, mac, endpoints.nodes[address]))
+            needed.add(FdbEntry(device, mac, endpoints.nodes[address]))
     needed |= _missing_load_balancer_entries(tables, endpoints, seen)
     nodes_per_mac = Counter((entry.device, entry.mac) for entry in needed)
     # An owner can give two containers the same MAC address.
-    return {entry for entry in needed - tables.rows if nodes_per_mac[entry.device, entry.mac] == 1}
+    return {
+        entry
+        for entry in needed - tables.fdb_entries
+        if nodes_per_mac[entry.device, entry.mac] == 1
+    }
 
 
 def _missing_load_balancer_entries(
-    tables: Tables, endpoints: Endpoints, seen: Collection[Row]
-) -> set[Row]:
+    tables: OverlayTables, endpoints: OverlayEndpoints, seen: Collection[FdbEntry]
+) -> set[FdbEntry]:
     """Return the missing FDB entries of load balancers, which the Swarm does not list.
 
     The node is taken from an entry that the kernel has learned from packets, or else from the entry
@@ -50,51 +62,51 @@ def _missing_load_balancer_entries(
     its load balancer's.
     """
     unlisted = _macs(each for each in tables.neighbours if each.address not in endpoints.nodes)
-    served = {entry.node for entry in tables.rows if (entry.device, entry.mac) in unlisted}
-    lacking = unlisted - _macs(tables.rows)
+    served = {entry.node for entry in tables.fdb_entries if (entry.device, entry.mac) in unlisted}
+    lacking = unlisted - _macs(tables.fdb_entries)
     hints = {(entry.device, entry.mac): entry for entry in (*seen, *tables.learned)}
     unserved = endpoints.peers - served
     return {entry for mac, entry in hints.items() if mac in lacking and entry.node in unserved}
 
 
-def orphaned_entries(tables: Tables, entries: Collection[Row]) -> set[Row]:
+def orphaned_entries(tables: OverlayTables, entries: Collection[FdbEntry]) -> set[FdbEntry]:
     """Return those of these FDB entries that have no neighbour."""
     macs = _macs(tables.neighbours)
     return {entry for entry in entries if (entry.device, entry.mac) not in macs}
 
 
-def _macs(entries: Iterable[Neighbour | Row]) -> set[tuple[int, str]]:
+def _macs(entries: Iterable[Neighbour | FdbEntry]) -> set[tuple[int, str]]:
     """Return the device and the MAC address of each entry, which pair neighbours with the FDB."""
     return {(entry.device, entry.mac) for entry in entries}
 
 
-def _is_paired(tables: Tables) -> bool:
+def _is_paired(tables: OverlayTables) -> bool:
     """Whether each neighbour has an FDB entry, and each FDB entry a neighbour."""
-    return _macs(tables.neighbours) == _macs(tables.rows)
+    return _macs(tables.neighbours) == _macs(tables.fdb_entries)
 
 
 @dataclass
 class _OverlayState:
     """What is kept about one overlay network from one check to the next."""
 
-    tables: Tables = field(default_factory=Tables)
+    tables: OverlayTables = field(default_factory=OverlayTables)
     changed_at: float = 0.0  # by the monotonic clock, as the next one
     queried_at: float = float("-inf")
-    seen: set[Row] = field(default_factory=set)  # the last FDB entry of each neighbour
-    due: set[Row] = field(default_factory=set)  # what the last check wanted written or removed
-    written: set[Row] = field(default_factory=set)  # by this process
+    seen: set[FdbEntry] = field(default_factory=set)  # the last FDB entry of each neighbour
+    due: set[FdbEntry] = field(default_factory=set)  # what the last check wanted written or removed
+    written: set[FdbEntry] = field(default_factory=set)  # by this process
     last_error: str = ""  # so that it is logged only once
 
-    def update(self, tables: Tables, now: float) -> bool:
+    def update(self, tables: OverlayTables, now: float) -> bool:
         """Record the present tables, and return whether the Engine is to be queried.
 
         Queries are kept rare, because each one fills the Engine's log.
         """
         before, self.tables = self.tables, tables
-        self.written &= tables.rows
-        present = _macs(tables.rows)
+        self.written &= tables.fdb_entries
+        present = _macs(tables.fdb_entries)
         lost = {entry for entry in self.seen if (entry.device, entry.mac) not in present}
-        self.seen = (lost - orphaned_entries(tables, lost)) | tables.rows
+        self.seen = (lost - orphaned_entries(tables, lost)) | tables.fdb_entries
         if tables != before:
             self.changed_at = now
             if self.written or not _is_paired(before) or not _is_paired(tables):
@@ -148,7 +160,7 @@ class FdbRepairer:
         if not state.update(tables, now):
             return
         state.queried_at = now
-        endpoints = self.overlays.endpoints(overlay) if tables.neighbours else Endpoints({})
+        endpoints = self.overlays.endpoints(overlay) if tables.neighbours else OverlayEndpoints({})
         missing = missing_entries(tables, endpoints, state.seen)
         orphaned = orphaned_entries(tables, state.written)
         if self._is_paused():

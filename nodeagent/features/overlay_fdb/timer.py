@@ -12,7 +12,7 @@ from nodeagent.converge.background_job import BackgroundJob
 from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
-from nodeagent.machine.overlay_fdb import loses_rows
+from nodeagent.machine.overlay_fdb import loses_fdb_entries
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 
@@ -63,7 +63,7 @@ class FdbRepairTimer:
     def _engine_needs_repair(self) -> bool:
         """Whether an Engine runs that loses entries. Stops the job after an upgrade ends that."""
         host = self._host
-        if not self._is_needed and not loses_rows(host.engine_program.version()):
+        if not self._is_needed and not loses_fdb_entries(host.engine_program.version()):
             return False  # unlike a query to systemd, this starts no process
         engine_unit = host.systemd.unit(paths.ENGINE_UNIT)
         if not engine_unit.is_active:
@@ -73,7 +73,7 @@ class FdbRepairTimer:
             if engine is None:
                 return False
             was_needed = self._is_needed
-            self._is_needed = loses_rows(engine.version)
+            self._is_needed = loses_fdb_entries(engine.version)
             self._invocation = engine_unit.invocation
             if was_needed and not self._is_needed:
                 host.systemd.stop(REPAIR_FDB.unit)

@@ -16,7 +16,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError, Secret, SpecError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 
 RULES = paths.PORTS / "rules.nft"
@@ -33,7 +33,7 @@ class AllowedSenders:
     members: frozenset[str]  # their addresses
 
 
-def numbers(cluster: Cluster) -> dict[str, tuple[int, ...]]:
+def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
     """Return the ports that are closed, by protocol.
 
     Consul's are computed from the spec, because `install` needs them before `paths` knows their
@@ -63,7 +63,7 @@ def observe(spec: NodeSpec, host: Host) -> AllowedSenders:
                 "close", "the cluster's ports", "Consul has no leader to list the nodes"
             )
         members |= recorded or set(spec.join)
-    address = address_of(spec, host)
+    address = node_address(spec, host)
     addresses = frozenset(filter(IPV4.fullmatch, (address, *members)))
     return AllowedSenders(address, gossip_keys(spec, host), addresses)
 
@@ -91,7 +91,7 @@ def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
         node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
     except SpecError as error:
         raise HostError("read", paths.SECRETS, error.message) from error
-    return secrets.keys(node_secrets, host.pki).gossip
+    return secrets.derive_keys(node_secrets, host.pki).gossip
 
 
 def rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
@@ -112,7 +112,7 @@ def rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
         f"ip saddr {{ {', '.join(addresses)} }} accept",
         "ip saddr @knocked accept",
     ]
-    for protocol, ports in numbers(spec).items():
+    for protocol, ports in closed_ports(spec).items():
         chain.append(f"{protocol} dport {{ {', '.join(map(str, ports))} }} drop")
     return [
         " ".join((_MEMBERS_PREFIX, *addresses)),

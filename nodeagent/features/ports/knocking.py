@@ -17,9 +17,9 @@ from nodeagent.features.ports import cluster_ports
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec, server_names
-from nodeagent.steps.consul.consul_config import is_name
-from nodeagent.steps.records.backup_records import Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.consul.consul_config import is_dns_name
+from nodeagent.steps.records.backup_records import RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
 
 log = logging.getLogger(__name__)
 
@@ -60,16 +60,16 @@ class PortKnocker:
     def _known_addresses(self, spec: Spec) -> tuple[str, ...]:
         addresses = cluster_ports.recorded_members(self.host)
         for entry in server_names(spec.join):
-            addresses.update(self.host.resolver.addresses(entry) if is_name(entry) else [entry])
+            addresses.update(self.host.resolver.addresses(entry) if is_dns_name(entry) else [entry])
         if spec.is_server and spec.restore.sha256:
             addresses.update(self._surviving_workers(spec))
         return tuple(sorted(addresses))
 
     def _surviving_workers(self, spec: Spec) -> list[str]:
         """Return the addresses of workers missing after a restore: they know no new server."""
-        key = Keys(spec.key_prefix).restored
+        key = KvKeys(spec.key_prefix).restored
         try:
-            restored = Restored.parse(self.host.consul.get(key).get(key, ABSENT).value)
+            restored = RestoreRecord.parse(self.host.consul.get(key).get(key, ABSENT).value)
         except HostError:
             return []
         missing = restored.unassigned if restored else ()

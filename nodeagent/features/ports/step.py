@@ -36,7 +36,7 @@ from nodeagent.features.ports import cluster_ports
 from nodeagent.features.ports.cluster_ports import IPV4
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of, interface_of
+from nodeagent.spec.address import interface_with_address, node_address
 from nodeagent.spec.spec import NodeSpec, Ports
 from nodeagent.steps.node import service_prerequisites
 
@@ -48,8 +48,8 @@ _DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
 _SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
 _NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
 _BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
-OPEN = "all that containers publish is open, for the spec has no ports.public"
-CLOSED = "the cluster's own ports answer only its nodes"
+OPEN_MESSAGE = "all that containers publish is open, for the spec has no ports.public"
+CLOSED_MESSAGE = "the cluster's own ports answer only its nodes"
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
     if not (needs_rules(spec.ports) or pending_restart.is_pending or host.files.exists(_SCRIPT)):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
-    unit, journal = service_prerequisites.look(paths.PORTS_UNIT, host)
+    unit, journal = service_prerequisites.observe_unit(paths.PORTS_UNIT, host)
     if not needs_rules(spec.ports):
         return PortsState(files, pending_restart, unit)
     interfaces = host.network.interfaces()
@@ -91,7 +91,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
         journal,
         pending_daemon_reload=PendingReload.observe(host, paths.PORTS_UNITS_PENDING),
         has_nft=host.files.exists(NFT),
-        interface=interface_of(address_of(spec, host), interfaces),
+        interface=interface_with_address(node_address(spec, host), interfaces),
         nodes=_node_addresses(host, files[RULES] or ""),
         other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
         senders=cluster_ports.observe(spec, host) if spec.ports.is_cluster_closed else None,
@@ -130,10 +130,12 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     if state.pending_restart.is_pending and not state.unit.has_failed:  # else systemd restarts it
         restart = RestartUnit(paths.PORTS_UNIT, "its rules changed")
         return change(*state.pending_restart.finish(restart))
-    summary = message(spec.ports)
+    summary = describe_access(spec.ports)
     if state.senders is not None:
-        summary += f"; {CLOSED}"
-    return service_prerequisites.runs(paths.PORTS_UNIT, state.unit, state.journal) or done(summary)
+        summary += f"; {CLOSED_MESSAGE}"
+    return service_prerequisites.ensure_running(
+        paths.PORTS_UNIT, state.unit, state.journal
+    ) or done(summary)
 
 
 def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:
@@ -142,7 +144,7 @@ def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:
     The unit removes its tables when it stops and the file with the rules is gone.
     """
     if state is None or not (state.pending_restart.is_pending or any(state.files.values())):
-        return done(OPEN)
+        return done(OPEN_MESSAGE)
     changes: list[Change] = []
     if state.files[_UNIT] is not None and state.files[_SCRIPT] is not None:
         changes += [RemoveFile(_DROP_IN), DaemonReload(), RemoveFile(RULES)]
@@ -174,10 +176,10 @@ def _static_files() -> dict[Path, str]:
     return {path: (directory / name).read_text("utf-8") for path, name in _SOURCES.items()}
 
 
-def message(ports: Ports) -> str:
+def describe_access(ports: Ports) -> str:
     """Return a line that says who can reach the ports that containers publish."""
     if ports.public is None:
-        return OPEN
+        return OPEN_MESSAGE
     others = " and ".join(("the cluster", *ports.networks))
     if not ports.public:
         return f"what containers publish is open only to {others}"

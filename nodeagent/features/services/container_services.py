@@ -17,20 +17,20 @@ from dataclasses import dataclass
 from nodeagent.features.services import health_checks
 from nodeagent.features.services.health_checks import Settings
 from nodeagent.machine.model import (
-    CONTAINER_DIGEST,
     CONTAINER_ID_PREFIX,
-    EVERYWHERE_ID_PREFIX,
-    OWN_SERVICES,
+    DEFINITION_DIGEST_KEY,
+    INGRESS_ID_PREFIX,
+    RESERVED_SERVICE_NAMES,
     JsonObject,
 )
-from nodeagent.machine.published_containers import SETTING, Published, RunningContainer
+from nodeagent.machine.published_containers import SETTING_PREFIX, PublishedPort, RunningContainer
 
 # The interval of the TCP check on a port. That a container has stopped is noticed without it,
 # unless no agent runs here.
 PORT_INTERVAL = "30s"
 # The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
 # Consul, and a stopped agent says nothing about the container's health.
-NEVER = "87600h"
+ENDLESS_TTL = "87600h"
 # A valid service name. A DNS label has at most 63 characters. Underscores and dots are allowed for
 # clients of Consul's API, which cannot address a name with a misplaced slash.
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
@@ -47,7 +47,7 @@ class PublishedService:
     """A service as it is to be registered in Consul."""
 
     id: str
-    place: str  # ip:port by which others reach it
+    endpoint: str  # ip:port by which others reach it
     definition: JsonObject  # for Consul's API, without the checks that `registration` adds
     health: str  # passing | critical, by the container's HEALTHCHECK; "" if that does not count
     is_probed: bool  # one of its checks is that its port is open
@@ -62,7 +62,7 @@ class PublishedService:
 
     @property
     def digest(self) -> str:
-        return str(self.definition["Meta"][CONTAINER_DIGEST])
+        return str(self.definition["Meta"][DEFINITION_DIGEST_KEY])
 
     def registration(self, serial: int, *, is_open: bool) -> JsonObject:
         """Return the body of the request that registers the service.
@@ -73,10 +73,10 @@ class PublishedService:
         """
         checks = []
         if self.health:
-            checks.append({"Name": "HEALTHCHECK", "TTL": NEVER, "Status": self.health})
+            checks.append({"Name": "HEALTHCHECK", "TTL": ENDLESS_TTL, "Status": self.health})
         if self.is_probed:
             status = "passing" if is_open else "critical"
-            port = {"TCP": self.place, "Interval": PORT_INTERVAL, "Timeout": "5s"}
+            port = {"TCP": self.endpoint, "Interval": PORT_INTERVAL, "Timeout": "5s"}
             checks.append({"Name": "port", **port, "Status": status})
         for check in checks:
             check["CheckID"] = f"{self.id}:{check['Name']}:{serial}"
@@ -88,11 +88,11 @@ class ContainerServices:
     """The services of one container."""
 
     services: tuple[PublishedService, ...]
-    complaints: tuple[str, ...]  # a message for each setting that is ignored
+    warnings: tuple[str, ...]  # a message for each setting that is ignored
 
 
 @functools.lru_cache(maxsize=4096)  # an event of one container makes all of them be evaluated
-def offer_of(
+def derive_services(
     container: RunningContainer, node_address: str, token_digest: str = ""
 ) -> ContainerServices:
     """Return the services of a container.
@@ -104,15 +104,15 @@ def offer_of(
     services = []
     warnings = []
     for port in container.ports:
-        settings = _port_settings(container, port.inside)
+        settings = _port_settings(container, port.container_port)
         name = _service_name(container, port, settings)
-        if settings.get("ignore") or name.lower() in OWN_SERVICES:  # Consul ignores case
+        if settings.get("ignore") or name.lower() in RESERVED_SERVICE_NAMES:  # Consul ignores case
             continue
-        subject = f"port {port.inside} of {container.name} is"
+        subject = f"port {port.container_port} of {container.name} is"
         if not NAME.fullmatch(name):
             warnings.append(
                 f"{subject} not in Consul: its name has to be of letters, digits and hyphens, at "
-                f"most 63, and SERVICE_{port.inside}_NAME sets it"
+                f"most 63, and SERVICE_{port.container_port}_NAME sets it"
             )
             continue
         endpoint = f"{port.address or node_address}:{port.port}"
@@ -153,7 +153,7 @@ def _port_settings(container: RunningContainer, port: int) -> dict[str, str]:
 
 def parse_setting_key(key: str) -> tuple[str, str]:
     """Return `name` and `80` for SERVICE_80_NAME."""
-    name = key.removeprefix(SETTING).lower()
+    name = key.removeprefix(SETTING_PREFIX).lower()
     number, _, name_for_port = name.partition("_")
     if re.fullmatch("[0-9]{1,5}", number) and name_for_port:
         return name_for_port, number
@@ -165,7 +165,7 @@ def is_known_setting(name: str) -> bool:
     return name in ("name", "tags", "id", "ignore") or name.startswith("check_")
 
 
-def _service_name(container: RunningContainer, port: Published, settings: Settings) -> str:
+def _service_name(container: RunningContainer, port: PublishedPort, settings: Settings) -> str:
     """Return the service's name: `web`, or `web-80` if the container has several ports.
 
     Without a setting it is the name of the Swarm service, or the last part of the image's name.
@@ -176,7 +176,7 @@ def _service_name(container: RunningContainer, port: Published, settings: Settin
         default = container.service or re.split("[:@]", image)[0]
         name = re.sub("[^A-Za-z0-9-]", "-", default)  # what DNS allows
     if len(container.ports) > 1 and not settings["is_named"]:
-        return f"{name}-{port.inside}"
+        return f"{name}-{port.container_port}"
     return name
 
 
@@ -191,7 +191,7 @@ def _is_valid_tag(tag: str) -> bool:
 
 def _build_service(
     container: RunningContainer,
-    port: Published,
+    port: PublishedPort,
     name: str,
     tags: list[str],
     endpoint: str,
@@ -199,8 +199,8 @@ def _build_service(
     token_digest: str,
 ) -> PublishedService:
     """Return the service of one port; `check` is the one that its settings ask for, if any."""
-    prefix = EVERYWHERE_ID_PREFIX if container.is_everywhere else CONTAINER_ID_PREFIX
-    id_ = f"{prefix}{container.name}:{port.inside}"
+    prefix = INGRESS_ID_PREFIX if container.is_ingress else CONTAINER_ID_PREFIX
+    id_ = f"{prefix}{container.name}:{port.container_port}"
     if port.protocol != "tcp":
         id_ += f":{port.protocol}"
         tags = [*tags, port.protocol]
@@ -213,19 +213,19 @@ def _build_service(
         "Address": endpoint.partition(":")[0],
         "Port": port.port,
         "Tags": tags,
-        "Meta": _meta(container, port.inside),
+        "Meta": _meta(container, port.container_port),
         "Checks": [check] if check else [],
     }
     text = json.dumps([definition, health, token_digest], sort_keys=True)
-    definition["Meta"][CONTAINER_DIGEST] = hashlib.sha256(text.encode()).hexdigest()[:16]
+    definition["Meta"][DEFINITION_DIGEST_KEY] = hashlib.sha256(text.encode()).hexdigest()[:16]
     return PublishedService(
         id=id_,
-        place=endpoint,
+        endpoint=endpoint,
         definition=definition,
         health=health,
         is_probed=port.protocol == "tcp" and not check,
         is_healthy=health != "critical" and not check,
-        is_ingress=container.is_everywhere,
+        is_ingress=container.is_ingress,
     )
 
 
@@ -236,7 +236,7 @@ def _meta(container: RunningContainer, port: int) -> dict[str, str]:
     and everybody who reaches Consul can read the metadata.
     """
     meta = {
-        "container": "" if container.is_everywhere else container.name,
+        "container": "" if container.is_ingress else container.name,
         "image": container.image.partition("@")[0],
         "swarm_service": container.service,
         "swarm_slot": container.slot,

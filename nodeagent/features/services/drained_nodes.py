@@ -11,9 +11,9 @@ import json
 from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.records.drain_records import ASKED, Hold, owners_availability
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Turn
+from nodeagent.steps.records.drain_records import MANUAL, Cordon, availability_without_cordon
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateSlot
 
 DrainedNodes = dict[str, tuple[str, float]]  # by a node's name: drain | pause, and since when
 
@@ -23,26 +23,30 @@ def parse(text: str) -> DrainedNodes:
     try:
         items = json_text.parse(text or "{}").items()
         return {
-            node: (str(availability), json_text.time_of(since))
+            node: (str(availability), json_text.valid_seconds(since))
             for node, (availability, since) in items
         }
     except (ValueError, TypeError, AttributeError):
         return {}
 
 
-def publish(host: Host, keys: Keys) -> None:
+def publish(host: Host, keys: KvKeys) -> None:
     """Update the record from the Swarm; raises HostError if this node is not a manager.
 
     A node that the servers have drained, for an update or because it leaves, is left out.
     """
-    entry = host.consul.get(keys.set_aside).get(keys.set_aside, ABSENT)
+    entry = host.consul.get(keys.drained_nodes).get(keys.drained_nodes, ABSENT)
     before = parse(entry.value)
     record: DrainedNodes = {}
     for node in host.engine.swarm_nodes():
         if node.availability == "active" or node.state != "ready":
             continue
-        cordon = Hold.of(node)
-        if cordon is not None and cordon.why != ASKED and owners_availability(node) == "active":
+        cordon = Cordon.from_node(node)
+        if (
+            cordon is not None
+            and cordon.reason != MANUAL
+            and availability_without_cordon(node) == "active"
+        ):
             continue
         known = before.get(node.name)
         if known is not None and known[0] == node.availability:
@@ -51,13 +55,13 @@ def publish(host: Host, keys: Keys) -> None:
             record[node.name] = (node.availability, host.clock.now())
     text = json.dumps(record, sort_keys=True)
     if text != (entry.value or "{}"):
-        host.consul.transact(Op("cas", keys.set_aside, text, index=entry.index))
+        host.consul.transact(Op("cas", keys.drained_nodes, text, index=entry.index))
 
 
-def _is_drained_by_us(host: Host, keys: Keys, node: str) -> bool:
+def _is_drained_by_us(host: Host, keys: KvKeys, node: str) -> bool:
     """Whether the servers have drained this node, for its update or because it leaves."""
-    entries = host.consul.get(keys.update_turn, keys.leaving(node))
-    update_slot = Turn.parse(entries.get(keys.update_turn, ABSENT).value)
+    entries = host.consul.get(keys.update_slot, keys.leaving(node))
+    update_slot = UpdateSlot.parse(entries.get(keys.update_slot, ABSENT).value)
     is_updated = (
         update_slot.node == node
         and bool(update_slot.phase)

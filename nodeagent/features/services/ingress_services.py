@@ -21,9 +21,9 @@ from nodeagent.features.services.container_services import is_known_setting, par
 from nodeagent.machine import background_thread, json_text
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.published_containers import Containers, Published, RunningContainer
+from nodeagent.machine.published_containers import Containers, PublishedPort, RunningContainer
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ def dump(services: Iterable[RunningContainer]) -> str:
         variables = [
             pair for pair in service.variables if is_known_setting(parse_setting_key(pair[0])[0])
         ]
-        ports = [(port.inside, port.protocol, port.port) for port in service.ports]
+        ports = [(port.container_port, port.protocol, port.port) for port in service.ports]
         items.append(
             {
                 "name": service.name,
@@ -67,12 +67,12 @@ def _parse_service(item: JsonObject) -> RunningContainer:
         image=item["image"],
         pid=0,
         ports=tuple(
-            Published(inside, protocol, "", port) for inside, protocol, port in item["ports"]
+            PublishedPort(inside, protocol, "", port) for inside, protocol, port in item["ports"]
         ),
         variables=tuple((key, value) for key, value in item["variables"]),
         labels=tuple((key, value) for key, value in item["labels"]),
         service=item["name"],
-        is_everywhere=True,
+        is_ingress=True,
     )
 
 
@@ -103,7 +103,7 @@ class IngressPublisher:
         background_thread.start(
             "swarm", partial(self.containers.watch_swarm, self._wake_event.set), stop
         )
-        background_thread.keep_up(self._reconcile_until_stopped, stop)
+        background_thread.run_with_restarts(self._reconcile_until_stopped, stop)
 
     def _reconcile_until_stopped(self, stop: threading.Event) -> None:
         has_seen_nodes = True
@@ -130,8 +130,8 @@ class IngressPublisher:
         if now - self._nodes_seen_at < MIN_NODES_INTERVAL_S:
             return False
         self._nodes_seen_at = now
-        drained_nodes.publish(self.host, Keys(spec.key_prefix))
-        unschedulable_tasks.publish(self.host, Keys(spec.key_prefix))
+        drained_nodes.publish(self.host, KvKeys(spec.key_prefix))
+        unschedulable_tasks.publish(self.host, KvKeys(spec.key_prefix))
         return True
 
     def _wake_for_updates(self) -> None:
@@ -153,8 +153,8 @@ class IngressPublisher:
         spec = self._spec
         if spec is None or not spec.is_server or spec.services == "off":
             return
-        key = Keys(spec.key_prefix).published
+        key = KvKeys(spec.key_prefix).ingress_services
         entry = self.host.consul.get(key).get(key, ABSENT)
-        text = dump(self.host.engine.swarm_published())
+        text = dump(self.host.engine.swarm_ingress_services())
         if text != (entry.value or dump(())):
             self.host.consul.transact(Op("cas", key, text, index=entry.index))

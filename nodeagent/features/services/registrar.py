@@ -16,15 +16,15 @@ from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.services import ingress_services
-from nodeagent.features.services.container_services import PublishedService, offer_of
+from nodeagent.features.services.container_services import PublishedService, derive_services
 from nodeagent.machine import background_thread
-from nodeagent.machine.model import ABSENT, Registered
+from nodeagent.machine.model import ABSENT, RegisteredContainer
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.published_containers import Containers, RunningContainer
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul.node_registration import access_digest
+from nodeagent.steps.consul.node_registration import node_token_digest
 from nodeagent.steps.node import identity
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class _ConsulView:
 
     address: str  # this node's in its cluster; "" if nothing is to be in Consul
     token_digest: str  # identifies this node's ACL token
-    registered: dict[str, Registered]  # by the services' ids
+    registered: dict[str, RegisteredContainer]  # by the services' ids
     ingress: tuple[RunningContainer, ...]  # what the Swarm publishes on every node
     expires: float  # by the monotonic clock
 
@@ -71,7 +71,7 @@ class Registrar:
         background_thread.start(
             "containers", partial(self.containers.watch, self.set_containers), stop
         )
-        background_thread.keep_up(self._reconcile_until_stopped, stop)
+        background_thread.run_with_restarts(self._reconcile_until_stopped, stop)
 
     def _reconcile_until_stopped(self, stop: threading.Event) -> None:
         retry_s = RETRY_S
@@ -115,9 +115,9 @@ class Registrar:
         warnings: set[str] = set()
         if view.address:
             for container in (*self._running, *view.ingress):
-                published = offer_of(container, view.address, view.token_digest)
+                published = derive_services(container, view.address, view.token_digest)
                 wanted |= {service.id: service for service in published.services}
-                warnings.update(published.complaints)
+                warnings.update(published.warnings)
         for warning in sorted(warnings - self._warnings):
             log.warning("%s", warning)
         self._warnings = warnings
@@ -130,7 +130,7 @@ class Registrar:
         return self._reconcile_services(wanted.values(), view.registered)
 
     def _reconcile_services(
-        self, services: Iterable[PublishedService], registered: dict[str, Registered]
+        self, services: Iterable[PublishedService], registered: dict[str, RegisteredContainer]
     ) -> float:
         """Register the wanted services; returns and raises as `reconcile`."""
         pause_s = RESYNC_S
@@ -159,11 +159,11 @@ class Registrar:
             address = identity.recorded_address(self.host.files)
             if not address:
                 raise HostError("read", paths.IDENTITY, "this node has no address yet")
-            key = Keys(spec.key_prefix).published
+            key = KvKeys(spec.key_prefix).ingress_services
             entry = self.host.consul.get(key).get(key, ABSENT)
             self._view = _ConsulView(
                 address="" if spec.services == "off" else address,
-                token_digest=access_digest(self.host.files),
+                token_digest=node_token_digest(self.host.files),
                 registered=dict(registered),
                 ingress=ingress_services.parse(entry.value),
                 expires=now + RESYNC_S,
@@ -171,7 +171,7 @@ class Registrar:
         return self._view
 
     def _reconcile_service(
-        self, service: PublishedService, registered: dict[str, Registered]
+        self, service: PublishedService, registered: dict[str, RegisteredContainer]
     ) -> float:
         """Register a service if its registration differs; return the seconds until its next check.
 
@@ -184,7 +184,7 @@ class Registrar:
         if is_same and is_status_right:
             return RESYNC_S
         needs_probe = service.is_probed and service.is_healthy
-        is_open = not needs_probe or self.host.network.reaches(service.place)
+        is_open = not needs_probe or self.host.network.can_connect(service.endpoint)
         pause_s = RESYNC_S
         if is_open:
             self._closed_since.pop(service.id, None)
@@ -199,7 +199,7 @@ class Registrar:
         serial = int(1000 * self.host.clock.now())
         registration = service.registration(serial, is_open=is_open)
         self.host.consul.register_container(registration)
-        registered[service.id] = Registered(service.digest, is_critical=not is_open)
+        registered[service.id] = RegisteredContainer(service.digest, is_critical=not is_open)
         return pause_s
 
     def _closed_s(self, service: PublishedService) -> float:

@@ -11,17 +11,17 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmTask
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 MAX_ENTRIES = 20  # each node reads the record in each round
 MAX_TEXT_LENGTH = 200  # characters of a text in it
 
 
-class Row(NamedTuple):
+class UnschedulableService(NamedTuple):
     """A service whose task has left a node, and cannot run on any other."""
 
     node: str
@@ -34,7 +34,7 @@ class Row(NamedTuple):
 class UnschedulableRecord(NamedTuple):
     """What the managers have written."""
 
-    services: list[Row]
+    services: list[UnschedulableService]
     names: dict[str, str]  # by id, of services with rejected tasks: a worker's log has only ids
 
 
@@ -50,19 +50,23 @@ def parse(text: str) -> UnschedulableRecord:
         return UnschedulableRecord([], {})
 
 
-def _parse_entry(node: str, service: str, error: str, constraints: str, since: float) -> Row:
-    return Row(str(node), str(service), str(error), str(constraints), json_text.time_of(since))
+def _parse_entry(
+    node: str, service: str, error: str, constraints: str, since: float
+) -> UnschedulableService:
+    return UnschedulableService(
+        str(node), str(service), str(error), str(constraints), json_text.valid_seconds(since)
+    )
 
 
-def publish(host: Host, keys: Keys) -> None:
+def publish(host: Host, keys: KvKeys) -> None:
     """Update the record from the Swarm; raises HostError if this node is not a manager.
 
     A node that is drained or down is left out: that explains why it has no tasks, and is reported
     already.
     """
-    entry = host.consul.get(keys.stranded).get(keys.stranded, ABSENT)
+    entry = host.consul.get(keys.unschedulable_tasks).get(keys.unschedulable_tasks, ABSENT)
     first_seen = {(lost.node, lost.service): lost.since for lost in parse(entry.value).services}
-    lacking = host.engine.swarm_tasks_of_lacking()
+    lacking = host.engine.swarm_degraded_service_tasks()
     nodes = host.engine.swarm_nodes() if lacking else ()
     in_use = {
         node.id: node.name
@@ -76,16 +80,18 @@ def publish(host: Host, keys: Keys) -> None:
         for node_id, task in _unschedulable(tasks):
             if node_id in in_use:
                 key = (in_use[node_id], service)
-                constraints = " ".join(section(task.spec, "Placement").get("Constraints") or ())
+                constraints = " ".join(
+                    nested_object(task.spec, "Placement").get("Constraints") or ()
+                )
                 since = first_seen.get(key, host.clock.now())
-                services[key] = Row(
+                services[key] = UnschedulableService(
                     *key, task.error[:MAX_TEXT_LENGTH], constraints[:MAX_TEXT_LENGTH], since
                 )
     text = json.dumps(
         [sorted(services.values())[:MAX_ENTRIES], dict(sorted(names.items())[:MAX_ENTRIES])]
     )
     if text != (entry.value or "[[], {}]"):
-        host.consul.transact(Op("cas", keys.stranded, text, index=entry.index))
+        host.consul.transact(Op("cas", keys.unschedulable_tasks, text, index=entry.index))
 
 
 def _unschedulable(tasks: Sequence[SwarmTask]) -> Iterator[tuple[str, SwarmTask]]:

@@ -22,18 +22,18 @@ from nodeagent.features.updates.rolling_update import numbers_of_release
 from nodeagent.features.updates.step import ENGINE_PACKAGES
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT
-from nodeagent.machine.package_manager import Updater, Upgrade
+from nodeagent.machine.package_manager import PackageManager, Upgrade
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.versions import version_numbers
 from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.update_records import (
     MAX_HISTORY_ENTRIES,
     NEVER_RUN,
-    Turn,
-    Update,
-    Work,
+    UpdateHistoryEntry,
+    UpdateJobState,
+    UpdateSlot,
 )
 
 log = logging.getLogger(__name__)
@@ -63,18 +63,18 @@ class DueUpdates:
 
 
 @dataclass
-class Updating:
+class UpdateJob:
     """One run of nodeagent-update.service."""
 
     spec: NodeSpec
     host: Host
-    updater: Updater
-    _state: Work = NEVER_RUN
+    updater: PackageManager
+    _state: UpdateJobState = NEVER_RUN
     _installed_release: str = ""  # the release of nodeagent that this run has installed
 
     def run(self) -> None:
         """Install the updates if this node has an unused slot; then check which ones are due."""
-        self._state = Work.parse(self.host.files.read(paths.UPDATES))
+        self._state = UpdateJobState.parse(self.host.files.read(paths.UPDATES))
         slot_number = int(self.host.files.read(paths.UPDATE_SLOT) or 0)
         if slot_number > self._state.last_slot:
             self._use_slot(slot_number)
@@ -85,19 +85,19 @@ class Updating:
             due = self._check_and_download()
         except HostError as error:
             log.warning("%s", error)
-            checked = replace(self._state, trouble=str(error))
+            checked = replace(self._state, check_error=str(error))
         else:
             checked = replace(
                 self._state,
                 due=tuple(due.descriptions()),
                 held=due.held,
                 stops_containers=bool(due.packages) or due.restarts_engine,
-                trouble="",
+                check_error="",
                 boot_needing_reboot=self._boot_needing_reboot(),
             )
         self._save(replace(checked, checked_at=self.host.clock.now(), check_serial=check_serial))
 
-    def _save(self, state: Work) -> None:
+    def _save(self, state: UpdateJobState) -> None:
         self._state = state
         self.host.files.write(paths.UPDATES, state.dump(), 0o600)
 
@@ -127,7 +127,7 @@ class Updating:
         patch of the distribution's, or a newer containerd or runc.
         """
         engine = self.host.systemd.unit(paths.ENGINE_UNIT)
-        return self.updater.was_installed_since(ENGINE_PACKAGES, engine.began_s)
+        return self.updater.was_installed_since(ENGINE_PACKAGES, engine.started_at_s)
 
     def _newer_consul(self) -> str:
         """Return Consul's image if its registry has a newer one; "" if not, or for an archive."""
@@ -135,12 +135,12 @@ class Updating:
         if consul.runtime == "binary" or consul.archive:
             return ""
         if consul.runtime == "unit":
-            binary_source = self.host.files.read(paths.CONSUL_BINARY_OF) or ""
+            binary_source = self.host.files.read(paths.CONSUL_BINARY_SOURCE) or ""
             own_id = binary_source.partition(" ")[2]
             return consul.image if self.host.images.id(consul.image) != own_id else ""
         engine = self.host.system_engine
         engine.pull_image(consul.image, lambda: None)
-        return consul.image if engine.is_outdated(consul_config.CONTAINER) else ""
+        return consul.image if engine.has_outdated_image(consul_config.CONTAINER) else ""
 
     def _newer_nodeagent(self) -> str:
         """Return the newest release that the servers offer to all nodes, if this one is older.
@@ -148,17 +148,17 @@ class Updating:
         An acting server of release 0.1.0 also takes what a worker has registered. So a release is
         installed only if a server has published it itself.
         """
-        keys = Keys(self.spec.key_prefix)
+        keys = KvKeys(self.spec.key_prefix)
         release = self._read_slot().release
         releases_of_servers = self.host.consul.get(keys.releases)
         if release not in {entry.value for entry in releases_of_servers.values()}:
             return ""
-        is_newer = numbers_of_release(release) > numbers(__version__)
+        is_newer = numbers_of_release(release) > version_numbers(__version__)
         return release if is_newer and release != self._installed_release else ""
 
-    def _read_slot(self) -> Turn:
-        key = Keys(self.spec.key_prefix).update_turn
-        return Turn.parse(self.host.consul.get(key).get(key, ABSENT).value)
+    def _read_slot(self) -> UpdateSlot:
+        key = KvKeys(self.spec.key_prefix).update_slot
+        return UpdateSlot.parse(self.host.consul.get(key).get(key, ABSENT).value)
 
     def _boot_needing_reboot(self) -> str:
         """Return the id of this boot if the machine needs a reboot; else "".
@@ -176,23 +176,25 @@ class Updating:
         """Install all updates that are due, and record the result."""
         history = self._state.history
         interrupted = history[-1] if history and history[-1].slot_number == slot_number else None
-        update = interrupted or Update(slot_number, self.host.clock.now(), (), ended=0.0, error="")
+        update = interrupted or UpdateHistoryEntry(
+            slot_number, self.host.clock.now(), (), ended_at=0.0, error=""
+        )
         error = ""
         try:
             due = self._check_and_download()
-            if not update.made:
-                update = replace(update, made=tuple(due.descriptions()))
+            if not update.installed:
+                update = replace(update, installed=tuple(due.descriptions()))
             self._save_in_history(update)
             self._install_all(due)
             error = self._verify_installed(due)
         except HostError as failure:
             error = str(failure)
             log.warning("%s", error)
-        self._save_in_history(replace(update, ended=self.host.clock.now(), error=error))
+        self._save_in_history(replace(update, ended_at=self.host.clock.now(), error=error))
         boot_id = self._boot_needing_reboot()
         self._save(replace(self._state, last_slot=slot_number, due=(), boot_needing_reboot=boot_id))
 
-    def _save_in_history(self, update: Update) -> None:
+    def _save_in_history(self, update: UpdateHistoryEntry) -> None:
         """Add an update to the history, in place of an earlier entry for the same slot."""
         earlier = [
             entry for entry in self._state.history if entry.slot_number != update.slot_number
@@ -221,7 +223,7 @@ class Updating:
         old_invocation = host.systemd.unit(paths.CONSUL_UNIT).invocation
         if self.spec.consul.runtime == "unit":
             PullArchive(image).apply(host)
-            host.files.remove(paths.CONSUL_BINARY_OF)
+            host.files.remove(paths.CONSUL_BINARY_SOURCE)
         else:
             old_invocation = "none of the unit's"
             host.system_engine.remove_container(consul_config.CONTAINER)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from nodeagent.features.updates.step import ENGINE_PACKAGES
-from nodeagent.machine.package_manager import Updater, Upgrade
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.package_manager import PackageManager, Upgrade
+from nodeagent.machine.versions import version_numbers
 from nodeagent.spec.spec import Updates
 
 
@@ -22,7 +22,7 @@ class DuePackages:
     held: tuple[str, ...] = ()  # a message for each of the Engine's packages that is held back
 
 
-def select_upgrades(updates: Updates, updater: Updater) -> DuePackages:
+def select_upgrades(updates: Updates, updater: PackageManager) -> DuePackages:
     """Query the package sources; raises HostError if they do not answer."""
     upgrades = []
     held = []
@@ -58,7 +58,7 @@ def _is_major_version_allowed(updates: Updates, upgrade: Upgrade) -> bool:
 
 def major(version: str) -> int:
     """Return 28 for Docker's `5:28.5.2-1~debian.13~trixie`; 0 for a version without a number."""
-    return next(iter(numbers(without_epoch(version))), 0)
+    return next(iter(version_numbers(without_epoch(version))), 0)
 
 
 def without_epoch(version: str) -> str:

@@ -24,12 +24,12 @@ from nodeagent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
 from nodeagent.features.updates import maintenance_window
 from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.versions import version_numbers
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.rolling_restart import missing_servers
-from nodeagent.steps.records.drain_records import UPDATE, Hold, owners_availability
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Turn, UpdateReport
+from nodeagent.steps.records.drain_records import UPDATE, Cordon, availability_without_cordon
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateReport, UpdateSlot
 from nodeagent.steps.swarm import manage_members, mode, swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState, node_names
 
@@ -38,12 +38,12 @@ OVERDUE_S = 1200  # for a node to come back: enough for a slow disk, updates and
 
 
 @dataclass(frozen=True)
-class TurnsState:
+class RollingUpdateState:
     """The cluster as the acting server sees it."""
 
     cluster: MembersState
     now: float  # in s since 1970
-    turn: Turn
+    slot: UpdateSlot
     slot_index: int  # of its entry, for compare-and-set
     reports: Mapping[str, UpdateReport] = field(default_factory=dict)  # by node
     restart_lock: Entry = ABSENT
@@ -53,7 +53,7 @@ class TurnsState:
     @property
     def slot_node_entry(self) -> SwarmNode | None:
         """The Swarm's entry of the node that has the slot; None in a classic Swarm."""
-        return self.swarm_entry(self.turn.node)
+        return self.swarm_entry(self.slot.node)
 
     def swarm_entry(self, node: str) -> SwarmNode | None:
         """Return the Swarm's entry with the id that a node has registered; None for none."""
@@ -64,61 +64,61 @@ class TurnsState:
         return swarm_nodes.by_id(self.cluster.swarm_entries(node), own_id)
 
 
-def observe(spec: NodeSpec, host: Host) -> TurnsState | None:
+def observe(spec: NodeSpec, host: Host) -> RollingUpdateState | None:
     """Return None on all nodes but the acting server."""
     if not spec.is_server:
         return None
     cluster = manage_members.observe_servers(host)
     if cluster.acting != cluster.node:
         return None
-    return look(spec, host, cluster)
+    return observe_cluster(spec, host, cluster)
 
 
-def look(spec: NodeSpec, host: Host, cluster: MembersState) -> TurnsState:
+def observe_cluster(spec: NodeSpec, host: Host, cluster: MembersState) -> RollingUpdateState:
     """Read the slot and the nodes' reports; `cluster` is what `observe_servers` returned."""
     is_classic = mode.decide(spec, host, host.engine.info()).is_classic
     cluster = manage_members.observe_nodes(spec, host, cluster, is_classic=is_classic)
-    keys = Keys(spec.key_prefix)
-    slot_entry = cluster.entry(keys.update_turn)
+    keys = KvKeys(spec.key_prefix)
+    slot_entry = cluster.entry(keys.update_slot)
     reports = {}
     for node in node_names(spec, cluster):
-        report = UpdateReport.parse(cluster.entry(keys.updates(node)).value)
+        report = UpdateReport.parse(cluster.entry(keys.update_report(node)).value)
         if report is not None:
             reports[node] = report
-    state = TurnsState(
+    state = RollingUpdateState(
         cluster=cluster,
         now=host.clock.now(),
-        turn=Turn.parse(slot_entry.value),
+        slot=UpdateSlot.parse(slot_entry.value),
         slot_index=slot_entry.index,
         reports=reports,
         restart_lock=cluster.entry(keys.restart_lock),
     )
-    if is_classic or not (state.turn.node or _due_nodes(spec, state)):
+    if is_classic or not (state.slot.node or _due_nodes(spec, state)):
         return state
     entry = state.slot_node_entry
     return replace(
         state,
-        tasks=host.engine.swarm_tasks(entry.id) if entry else 0,
-        missing_tasks=host.engine.swarm_lacking(),
+        tasks=host.engine.swarm_active_task_count(entry.id) if entry else 0,
+        missing_tasks=host.engine.swarm_missing_task_count(),
     )
 
 
-def plan(spec: NodeSpec, state: TurnsState) -> list[Change]:
+def plan(spec: NodeSpec, state: RollingUpdateState) -> list[Change]:
     """Return the changes that advance the current slot, or begin the next one."""
-    newest_release = _newest_release(spec, state.cluster, state.turn.release)
-    if newest_release != state.turn.release:
-        slot = replace(state.turn, release=newest_release)
+    newest_release = _newest_release(spec, state.cluster, state.slot.release)
+    if newest_release != state.slot.release:
+        slot = replace(state.slot, release=newest_release)
         return [_write_slot(spec, state, slot, "publish the servers' newest release of nodeagent")]
     new_requesters = _nodes_with_new_request(state)
     if new_requesters:
         return [_accept_requests(spec, state, new_requesters)]
-    if state.turn.node:
+    if state.slot.node:
         return list(_advance_slot(spec, state))
     return list(_begin_next_slot(spec, state))
 
 
-def _write_slot(spec: NodeSpec, state: TurnsState, slot: Turn, reason: str) -> Change:
-    key = Keys(spec.key_prefix).update_turn
+def _write_slot(spec: NodeSpec, state: RollingUpdateState, slot: UpdateSlot, reason: str) -> Change:
+    key = KvKeys(spec.key_prefix).update_slot
     return UpdateRecord(key, slot.dump(), state.slot_index, reason)
 
 
@@ -129,7 +129,7 @@ def _newest_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
     run their program. Nothing says which of two builds of one version is newer. So the one that was
     `chosen` stays while a server has it, and all nodes get the same.
     """
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     releases = [cluster.entry(keys.release(node)).value for node in cluster.voters]
     if chosen in releases:
         releases.insert(0, chosen)  # of equals, max takes the first
@@ -138,24 +138,26 @@ def _newest_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
 
 def numbers_of_release(release: str) -> tuple[int, ...]:
     """Return what a release, as `VERSION SHA256`, is compared by."""
-    return numbers(release.partition(" ")[0])
+    return version_numbers(release.partition(" ")[0])
 
 
 # -- requests from `nodeagent update --now`
 
 
-def _nodes_with_new_request(state: TurnsState) -> list[str]:
+def _nodes_with_new_request(state: RollingUpdateState) -> list[str]:
     """Return the nodes whose last request has not been accepted yet."""
     return [
         node
         for node, report in state.reports.items()
-        if report.request not in ("", state.turn.requests.get(node))
+        if report.request not in ("", state.slot.requests.get(node))
     ]
 
 
-def _accept_requests(spec: NodeSpec, state: TurnsState, requesters: Collection[str]) -> Change:
+def _accept_requests(
+    spec: NodeSpec, state: RollingUpdateState, requesters: Collection[str]
+) -> Change:
     """Record who has requested updates. After a server's request, all nodes check for them."""
-    slot = state.turn
+    slot = state.slot
     is_for_all = any(node in state.cluster.voters for node in requesters)
     slot = replace(
         slot,
@@ -167,24 +169,24 @@ def _accept_requests(spec: NodeSpec, state: TurnsState, requesters: Collection[s
     return _write_slot(spec, state, slot, reason)
 
 
-def _is_update_requested(state: TurnsState, node: str) -> bool:
+def _is_update_requested(state: RollingUpdateState, node: str) -> bool:
     """Whether somebody has requested this node's updates: on the node, or on a server."""
     return any(
-        requester in (node, *state.cluster.voters) for requester in state.turn.requesting_nodes
+        requester in (node, *state.cluster.voters) for requester in state.slot.requesting_nodes
     )
 
 
 # -- the next slot
 
 
-def _begin_next_slot(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Give the slot to the next node, unless a node is away or has yet to check for updates."""
     if _is_check_outstanding(state):
         return
     due_nodes = _due_nodes(spec, state)
     if not due_nodes:
-        if state.turn.requesting_nodes:
-            slot = replace(state.turn, requesting_nodes=())
+        if state.slot.requesting_nodes:
+            slot = replace(state.slot, requesting_nodes=())
             yield _write_slot(spec, state, slot, "record that all requested updates are installed")
         return
     if awaited_before_next_slot(spec, state):
@@ -193,46 +195,48 @@ def _begin_next_slot(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
     report = state.reports[node]
     entry = state.swarm_entry(node)
     slot = replace(
-        state.turn,
+        state.slot,
         # Nodes recognise a new slot by a higher number, also if Consul has lost the last one.
-        number=max(state.turn.number + 1, int(state.now)),
+        number=max(state.slot.number + 1, int(state.now)),
         node=node,
         phase="drain",
         since=state.now,
-        availability=owners_availability(entry) if entry and report.stops_containers else "",
+        availability=availability_without_cordon(entry)
+        if entry and report.stops_containers
+        else "",
         missing_tasks=state.missing_tasks,
-        trouble="",
+        problem="",
     )
     yield _write_slot(spec, state, slot, f"give {node} the update slot")
 
 
-def _is_check_outstanding(state: TurnsState) -> bool:
+def _is_check_outstanding(state: RollingUpdateState) -> bool:
     """Whether a ready node has yet to check for updates since a server has requested that."""
     serials = [
         report.check_serial
         for node, report in state.reports.items()
         if node in state.cluster.passing
     ]
-    return min(serials, default=state.turn.check_serial) < state.turn.check_serial
+    return min(serials, default=state.slot.check_serial) < state.slot.check_serial
 
 
-def _due_nodes(spec: NodeSpec, state: TurnsState) -> list[str]:
+def _due_nodes(spec: NodeSpec, state: RollingUpdateState) -> list[str]:
     """Return the nodes that can be updated now: workers, then managers, the leader last."""
     return [
         node
-        for node in sorted(state.reports, key=lambda node: order(state, node))
+        for node in sorted(state.reports, key=lambda node: update_order(state, node))
         if state.reports[node].due and _may_update_now(spec, state, node)
     ]
 
 
-def order(state: TurnsState, node: str) -> tuple[bool, bool, str]:
+def update_order(state: RollingUpdateState, node: str) -> tuple[bool, bool, str]:
     """Return the key by which nodes are sorted for their updates."""
     entry = state.swarm_entry(node)
     is_leader = entry is not None and entry.is_leader
     return node in state.cluster.voters, is_leader, node
 
 
-def _may_update_now(spec: NodeSpec, state: TurnsState, node: str) -> bool:
+def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> bool:
     """Whether the node may be updated: the window is open, or somebody has requested it.
 
     With one or two servers, any update loses the quorum, so they are updated only on request.
@@ -248,7 +252,7 @@ def _may_update_now(spec: NodeSpec, state: TurnsState, node: str) -> bool:
     return is_open and was_open and state.reports[node].is_window_open
 
 
-def awaited_before_next_slot(spec: NodeSpec, state: TurnsState) -> str:
+def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
     """Return what has to happen before any node gets the slot; "" for nothing."""
     cluster = state.cluster
     away = []
@@ -273,9 +277,9 @@ def awaited_before_next_slot(spec: NodeSpec, state: TurnsState) -> str:
 # -- the current slot
 
 
-def _advance_slot(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Advance the current slot; yield nothing while it waits for the node or its tasks."""
-    slot = state.turn
+    slot = state.slot
     report = state.reports.get(slot.node)
     if report is None:  # the node has left, or its spec asks for no updates any more
         yield from _undo_legacy_drain(state)
@@ -292,18 +296,18 @@ def _advance_slot(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
             yield _end_slot(spec, state)
 
 
-def _advance_drain_phase(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Begin the phase `update` once the node is drained; fail if it cannot be drained."""
-    slot = state.turn
+    slot = state.slot
     entry = state.slot_node_entry
     if slot.availability and entry is not None:
-        cordon = Hold.of(entry)
+        cordon = Cordon.from_node(entry)
         is_for_this_slot = cordon is not None and cordon.id == str(slot.number)
         if (
             cordon is not None
             and is_for_this_slot
             and cordon.problem
-            and cordon.has == cordon.had != "drain"
+            and cordon.availability == cordon.original_availability != "drain"
         ):
             yield _fail_slot(spec, state, cordon.problem)
             return
@@ -315,73 +319,73 @@ def _advance_drain_phase(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
 
 
 def _advance_update_phase(
-    spec: NodeSpec, state: TurnsState, report: UpdateReport
+    spec: NodeSpec, state: RollingUpdateState, report: UpdateReport
 ) -> Iterator[Change]:
     """Begin the phase `return` once the node has finished its update; report if it is overdue."""
-    slot = state.turn
+    slot = state.slot
     if report.finished_slot >= slot.number:
         if report.error:
             yield _fail_slot(spec, state, report.error)
             return
-        slot = replace(slot, phase="return", trouble="")
+        slot = replace(slot, phase="return", problem="")
         yield _write_slot(spec, state, slot, f"record that the update of {slot.node} has ended")
         return
     yield from _report_if_overdue(spec, state, f"{slot.node} has not come back from its update")
 
 
-def _fail_slot(spec: NodeSpec, state: TurnsState, error: str) -> Change:
-    node = state.turn.node
+def _fail_slot(spec: NodeSpec, state: RollingUpdateState, error: str) -> Change:
+    node = state.slot.node
     # Only a new request resumes the updates.
-    slot = replace(state.turn, phase="failed", trouble=f"{node}: {error}", requesting_nodes=())
+    slot = replace(state.slot, phase="failed", problem=f"{node}: {error}", requesting_nodes=())
     return _write_slot(spec, state, slot, f"record that the update of {node} has failed")
 
 
-def _advance_return_phase(spec: NodeSpec, state: TurnsState) -> Iterator[Change]:
+def _advance_return_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Restore the node's availability, and end the slot once the services have their tasks."""
     changes = list(_undo_legacy_drain(state))
     if changes:
         yield from changes
         return
-    if _is_back(state) and state.missing_tasks <= state.turn.missing_tasks:
+    if _is_back(state) and state.missing_tasks <= state.slot.missing_tasks:
         yield _end_slot(spec, state)
         return
     problem = (
-        f"{state.turn.node} is updated, and the Swarm's services lack {state.missing_tasks} tasks"
+        f"{state.slot.node} is updated, and the Swarm's services lack {state.missing_tasks} tasks"
     )
     yield from _report_if_overdue(spec, state, problem)
 
 
-def _is_back(state: TurnsState) -> bool:
+def _is_back(state: RollingUpdateState) -> bool:
     """Whether the node is ready, by its own check and according to the Swarm."""
     entry = state.slot_node_entry
-    cordon = Hold.of(entry) if entry else None
-    if cordon is not None and cordon.why == UPDATE:
+    cordon = Cordon.from_node(entry) if entry else None
+    if cordon is not None and cordon.reason == UPDATE:
         return False
     is_ready_in_swarm = entry is None or entry.state == swarm_nodes.READY
-    return is_ready_in_swarm and state.turn.node in state.cluster.passing
+    return is_ready_in_swarm and state.slot.node in state.cluster.passing
 
 
-def _report_if_overdue(spec: NodeSpec, state: TurnsState, problem: str) -> Iterator[Change]:
+def _report_if_overdue(spec: NodeSpec, state: RollingUpdateState, problem: str) -> Iterator[Change]:
     """Publish the problem in the slot's record, once, when the slot has lasted for too long."""
-    slot = state.turn
-    if slot.trouble or state.now - slot.since < OVERDUE_S:
+    slot = state.slot
+    if slot.problem or state.now - slot.since < OVERDUE_S:
         return
     began = time.strftime("%H:%M UTC", time.gmtime(slot.since))
-    slot = replace(slot, trouble=f"{problem} (since {began})")
+    slot = replace(slot, problem=f"{problem} (since {began})")
     yield _write_slot(spec, state, slot, f"report to all nodes that {slot.node} is overdue")
 
 
-def _undo_legacy_drain(state: TurnsState) -> Iterator[Change]:
+def _undo_legacy_drain(state: RollingUpdateState) -> Iterator[Change]:
     """Restore the node's availability, if a server of release 0.1.0 has drained it."""
     entry = state.slot_node_entry
-    availability = state.turn.availability
+    availability = state.slot.availability
     if entry is None or not availability or availability == "drain":
         return
-    if entry.availability == "drain" and Hold.of(entry) is None:
-        reason = f"give {state.turn.node} its tasks back"
+    if entry.availability == "drain" and Cordon.from_node(entry) is None:
+        reason = f"give {state.slot.node} its tasks back"
         yield ChangeSwarmNode(entry.id, reason, availability=availability)
 
 
-def _end_slot(spec: NodeSpec, state: TurnsState) -> Change:
-    slot = replace(state.turn, node="", phase="", availability="", trouble="")
-    return _write_slot(spec, state, slot, f"end the update slot of {state.turn.node}")
+def _end_slot(spec: NodeSpec, state: RollingUpdateState) -> Change:
+    slot = replace(state.slot, node="", phase="", availability="", problem="")
+    return _write_slot(spec, state, slot, f"end the update slot of {state.slot.node}")

@@ -22,13 +22,18 @@ from nodeagent.converge.changes import Change, Reboot, RemoveFile, StartUnitNoBl
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.features.updates import maintenance_window, rolling_update
-from nodeagent.features.updates.rolling_update import TurnsState
+from nodeagent.features.updates.rolling_update import RollingUpdateState
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import NEVER_RUN, Turn, UpdateReport, Work
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import (
+    NEVER_RUN,
+    UpdateJobState,
+    UpdateReport,
+    UpdateSlot,
+)
 
 CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
 RETRY_S = 600  # after a check that has failed
@@ -48,7 +53,7 @@ ENGINE_PACKAGES = (
 _REASON = f"Put here by nodeagent, for `updates` in {paths.SPEC}; `nodeagent reset` removes it."
 _PATTERNS = "".join(f'    "^{package.replace(".", "[.]")}$";\n' for package in ENGINE_PACKAGES)
 #: Each configuration file with its text, by the path that shows that its program is installed.
-GUARDS: Mapping[Path, tuple[Path, str]] = {
+EXCLUSION_FILES: Mapping[Path, tuple[Path, str]] = {
     Path("/usr/bin/unattended-upgrade"): (
         paths.UNATTENDED_UPGRADES,
         f"// {_REASON}\n"
@@ -72,7 +77,7 @@ class UpdatesState:
     exclusion_files: Mapping[Path, str | None]  # the text of each such file, if it applies here
     has_job_state: bool  # paths.UPDATES exists
     now: float = 0.0  # in s since 1970
-    job: Work = NEVER_RUN
+    job: UpdateJobState = NEVER_RUN
     started_slot: str = ""  # the number of the slot that the unit was started for
     request: str = ""  # what `nodeagent update --now` has left for the servers
     unit: Unit = Unit("loaded", "inactive")  # nodeagent-update.service
@@ -83,45 +88,45 @@ class UpdatesState:
     engine: Unit = Unit("loaded", "active")
     engine_journal: tuple[str, ...] = ()
     is_restart_pending: bool = False  # the Engine has yet to be restarted for its options
-    slot: Turn = Turn()
+    slot: UpdateSlot = UpdateSlot()
     release: str = ""  # the nodeagent that this server offers to all nodes, as `VERSION SHA256`
     entries: Mapping[str, Entry] = field(default_factory=dict)  # this node's keys in Consul
-    rollout: TurnsState | None = None  # on the acting server
+    rollout: RollingUpdateState | None = None  # on the acting server
 
 
 def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     files = host.files
     node = host.network.hostname()
     exclusion_files = {}
-    for program, (path, _) in GUARDS.items():
+    for program, (path, _) in EXCLUSION_FILES.items():
         if files.exists(program) or files.exists(path):
             exclusion_files[path] = files.read(path)
     has_job_state = files.exists(paths.UPDATES)
     if spec.updates.window is None:
         return UpdatesState(node, exclusion_files, has_job_state)
-    keys = Keys(spec.key_prefix)
-    unit, journal = service_prerequisites.look(paths.UPDATE_UNIT, host)
-    engine, engine_journal = service_prerequisites.look(paths.ENGINE_UNIT, host)
-    slot_entry = host.consul.get(keys.update_turn).get(keys.update_turn, ABSENT)
+    keys = KvKeys(spec.key_prefix)
+    unit, journal = service_prerequisites.observe_unit(paths.UPDATE_UNIT, host)
+    engine, engine_journal = service_prerequisites.observe_unit(paths.ENGINE_UNIT, host)
+    slot_entry = host.consul.get(keys.update_slot).get(keys.update_slot, ABSENT)
     return UpdatesState(
         node=node,
         exclusion_files=exclusion_files,
         has_job_state=has_job_state,
         now=host.clock.now(),
-        job=Work.parse(files.read(paths.UPDATES)),
+        job=UpdateJobState.parse(files.read(paths.UPDATES)),
         started_slot=files.read(paths.UPDATE_SLOT) or "",
         request=files.read(paths.UPDATE_REQUESTED) or "",
         unit=unit,
-        unit_age_s=host.clock.monotonic() - unit.began_s,
+        unit_age_s=host.clock.monotonic() - unit.started_at_s,
         journal=journal,
         boot_id=(files.read(paths.BOOT_ID) or "").strip(),
         is_going_down=files.exists(paths.REBOOT_REQUESTED),
         engine=engine,
         engine_journal=engine_journal,
         is_restart_pending=files.exists(paths.ENGINE_RESTART_PENDING),
-        slot=Turn.parse(slot_entry.value),
+        slot=UpdateSlot.parse(slot_entry.value),
         release=_own_release(spec, host),
-        entries=host.consul.get(keys.updates(node), keys.release(node)),
+        entries=host.consul.get(keys.update_report(node), keys.release(node)),
         rollout=rolling_update.observe(spec, host) if engine.is_active else None,
     )
 
@@ -149,7 +154,7 @@ def diff(spec: NodeSpec, state: UpdatesState) -> Plan:
 
 def _update_exclusion_files(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     """Write the files that keep other programs from restarting an Engine, or remove them."""
-    wanted = dict(GUARDS.values()) if spec.updates.window is not None else {}
+    wanted = dict(EXCLUSION_FILES.values()) if spec.updates.window is not None else {}
     changes: list[Change] = []
     for path, text in state.exclusion_files.items():
         if path in wanted and text != wanted[path]:
@@ -163,8 +168,8 @@ def _withdraw_from_updates(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     """Delete what this node has published about updates, and its files; the job's goes last."""
     if not state.has_job_state:
         return []
-    keys = Keys(spec.key_prefix)
-    own_keys = [keys.updates(state.node)]
+    keys = KvKeys(spec.key_prefix)
+    own_keys = [keys.update_report(state.node)]
     if spec.is_server:
         own_keys.append(keys.release(state.node))
     reason = "withdraw this node from updates"
@@ -180,13 +185,13 @@ def _publish_report(spec: NodeSpec, state: UpdatesState) -> list[Change]:
     """Publish what is due here, how the last slot ended, and which release this server offers."""
     if state.request and state.slot.requests.get(state.node) == state.request:
         return [RemoveFile(paths.UPDATE_REQUESTED)]
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     changes: list[Change] = []
-    report = state.entries.get(keys.updates(state.node), ABSENT)
+    report = state.entries.get(keys.update_report(state.node), ABSENT)
     text = _build_report(spec, state).dump()
     if report.value != text:
         reason = "report this node's updates to the servers"
-        changes.append(UpdateRecord(keys.updates(state.node), text, report.index, reason))
+        changes.append(UpdateRecord(keys.update_report(state.node), text, report.index, reason))
     release = state.entries.get(keys.release(state.node), ABSENT)
     if spec.is_server and release.value != state.release:
         reason = "publish which nodeagent this server has"
@@ -222,7 +227,7 @@ def _last_check_serial(state: UpdatesState) -> int:
     return state.slot.check_serial if state.unit.has_failed else state.job.check_serial
 
 
-def _error_in_slot(job: Work, slot_number: int) -> str:
+def _error_in_slot(job: UpdateJobState, slot_number: int) -> str:
     """Return why the updates in a slot failed; "" if they did not, or are yet to be installed."""
     has_ended = bool(job.history) and job.history[-1].slot_number == slot_number
     return job.history[-1].error if has_ended else ""
@@ -289,10 +294,10 @@ def _plan_check(state: UpdatesState) -> Plan | None:
         return change(
             StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
         )
-    interval_s = RETRY_S if state.job.trouble else CHECK_INTERVAL_S
+    interval_s = RETRY_S if state.job.check_error else CHECK_INTERVAL_S
     if state.now - state.job.checked_at < interval_s:
         return None
-    if state.unit.began_s and state.unit_age_s < RETRY_S:
+    if state.unit.started_at_s and state.unit_age_s < RETRY_S:
         return None
     return change(StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates"))
 
@@ -302,9 +307,9 @@ def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     slot = state.slot
     due = _build_report(spec, state).due
     messages = [f"due here: {', '.join(due)}" if due else "none is due here"]
-    if state.job.trouble:
-        messages = [f"none is known: {state.job.trouble}"]
-    notice = f"updates have stopped: {slot.trouble}" if slot.trouble else ""
+    if state.job.check_error:
+        messages = [f"none is known: {state.job.check_error}"]
+    notice = f"updates have stopped: {slot.problem}" if slot.problem else ""
     if notice:
         messages.append(notice)
     elif slot.node:

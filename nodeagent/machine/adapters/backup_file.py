@@ -25,7 +25,7 @@ from nacl.exceptions import CryptoError
 from nodeagent.errors import RefusedError
 
 FORMAT = 1
-PIECE_BYTES = 1 << 16
+CHUNK_BYTES = 1 << 16
 USER_FILES = "files"  # in the archive: the files that `backups.before` has written
 _MAX_HEADER_BYTES = 200
 _TAG_BYTES = sodium.crypto_secretstream_xchacha20poly1305_ABYTES
@@ -146,7 +146,7 @@ class _Encryptor:
 
     def write(self, data: bytes) -> int:
         self._buffer += data
-        while len(self._buffer) > PIECE_BYTES:
+        while len(self._buffer) > CHUNK_BYTES:
             self._encrypt_chunk(0)
         return len(data)
 
@@ -156,8 +156,8 @@ class _Encryptor:
     def _encrypt_chunk(self, tag: int) -> None:
         if shutil.disk_usage(self._file.name).free < self._spare_bytes:
             raise OSError(f"less than {self._spare_bytes >> 20} MiB of its disk would be left")
-        chunk = bytes(self._buffer[:PIECE_BYTES])
-        del self._buffer[:PIECE_BYTES]
+        chunk = bytes(self._buffer[:CHUNK_BYTES])
+        del self._buffer[:CHUNK_BYTES]
         push = sodium.crypto_secretstream_xchacha20poly1305_push
         self._file.write(push(self._state, chunk, self._header, tag))
 
@@ -181,7 +181,7 @@ class _Decryptor(io.RawIOBase):
         size = self._chunk.readinto(buffer)
         if size or self._has_ended:
             return size
-        encrypted = self._file.read(PIECE_BYTES + _TAG_BYTES)
+        encrypted = self._file.read(CHUNK_BYTES + _TAG_BYTES)
         pull = sodium.crypto_secretstream_xchacha20poly1305_pull
         chunk, tag = pull(self._state, encrypted, self._header)
         self._chunk = io.BytesIO(chunk)

@@ -41,7 +41,7 @@ class _Consul(LocalConsul):
         with self._call("restore the snapshot of", timeout_s=SNAPSHOT_S) as client:
             client.snapshot.restore(snapshot)
 
-    def enter(self, member: Member) -> None:
+    def register_member(self, member: Member) -> None:
         """As consul agent/consul/leader.go, `handleAliveMember`."""
         check = {"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "passing"}
         node = {"ID": member.node_id, "Node": member.name, "Address": member.address}
@@ -71,7 +71,7 @@ class _Engine(DockerDaemon):
             created = client.post_json(f"{kind}s/create", definition, headers).json()
             return str(created.get("ID") or created["Id"])
 
-    def begin(self, swarm_spec: JsonObject, address: str) -> None:
+    def force_new_cluster(self, swarm_spec: JsonObject, address: str) -> None:
         # With the settings as they were: those that are left out would turn autolock off.
         with self._call("start the restored Swarm on", SNAPSHOT_S) as client:
             client.init_swarm(
@@ -102,7 +102,7 @@ class LocalBackupTools:
     ) -> None:
         with _as_host_error("write", path):
             path.touch(0o600)
-            backup_file.write(path, cluster, key, parts, user_files, paths.SPARE_BYTES)
+            backup_file.write(path, cluster, key, parts, user_files, paths.BACKUP_MIN_FREE_BYTES)
             with path.open("rb") as file:
                 os.fsync(file.fileno())
                 # Drop it from the page cache, so that it is verified from the disk.
@@ -121,7 +121,7 @@ class LocalBackupTools:
     def digest(self, path: Path) -> str:
         digest = hashlib.sha256()
         with _as_host_error("read", path), path.open("rb") as file:
-            while chunk := file.read(backup_file.PIECE_BYTES):
+            while chunk := file.read(backup_file.CHUNK_BYTES):
                 digest.update(chunk)
         return digest.hexdigest()
 
@@ -134,8 +134,8 @@ class LocalBackupTools:
     def restore_consul(self, snapshot: bytes) -> None:
         self._consul.restore(snapshot)
 
-    def enter_in_catalogue(self, member: Member) -> None:
-        self._consul.enter(member)
+    def register_member(self, member: Member) -> None:
+        self._consul.register_member(member)
 
     def swarm_contents(self) -> JsonObject:
         return self._engine.contents()
@@ -143,12 +143,12 @@ class LocalBackupTools:
     def swarm_create(self, kind: str, definition: JsonObject, registry_auth: str = "") -> str:
         return self._engine.create(kind, definition, registry_auth)
 
-    def read_swarm(self, directory: Path) -> SwarmStore:
+    def read_swarm_store(self, directory: Path) -> SwarmStore:
         unlock_key = self._engine.swarm_unlock_key().reveal()
         with _as_host_error("read the Swarm's log in", directory):
             return raft_wal.read(directory, unlock_key)
 
-    def begin_swarm(
+    def restore_swarm(
         self, directory: Path, store: SwarmStore, swarm_spec: JsonObject, address: str
     ) -> None:
         info = self._engine.info()
@@ -156,7 +156,7 @@ class LocalBackupTools:
             raise HostError("restore the Swarm on", "the Docker Engine", "it is off, or in a Swarm")
         with _as_host_error("write the Swarm's state to", directory):
             raft_wal.write(directory, store, f"{address}:{paths.SWARM_MANAGER_PORT}")
-        self._engine.begin(swarm_spec, address)
+        self._engine.force_new_cluster(swarm_spec, address)
 
     def managers_among(self, addresses: Collection[str], swarm_id: str) -> list[str]:
         """Check the certificate that a manager presents to any client: it has the Swarm's id."""
@@ -171,10 +171,12 @@ class LocalBackupTools:
 
         return _addresses_passing(is_manager, addresses, paths.SWARM_MANAGER_PORT)
 
-    def answering(self, addresses: Collection[str], port: int) -> list[str]:
+    def reachable_addresses(self, addresses: Collection[str], port: int) -> list[str]:
         return _addresses_passing(lambda _connection: True, addresses, port)
 
-    def await_callers(self, address: str, clients: Collection[str], timeout_s: float) -> None:
+    def wait_for_connections(
+        self, address: str, clients: Collection[str], timeout_s: float
+    ) -> None:
         pending = set(clients)
         end = time.monotonic() + timeout_s
         endpoint = (address, paths.SWARM_MANAGER_PORT)
@@ -189,7 +191,7 @@ class LocalBackupTools:
                 connection.close()
                 pending.discard(client)
 
-    def run_owners(self, command: str, path: Path, timeout_s: float) -> None:
+    def run_user_command(self, command: str, path: Path, timeout_s: float) -> None:
         """The output goes to a file, because a daemon that it starts would keep a pipe open."""
         with _as_host_error("run", "the command"), tempfile.TemporaryFile() as output:
             process = subprocess.Popen(

@@ -22,7 +22,7 @@ MAX_BYTES = 1 << 24  # of a response; a node takes about 200
 _EMPTY_PUSH_PULL = b"\x06\x83\xa5Nodes\x00\xacUserStateLen\x00\xa4Join\xc2"
 
 
-def introduce(address: str, other_address: str) -> None:
+def merge_gossip(address: str, other_address: str) -> None:
     """Make the Engines at these two addresses exchange their member lists."""
     members = _push_pull(other_address, _EMPTY_PUSH_PULL)
     members = _push_pull(address, members)

@@ -43,8 +43,8 @@ class SwarmManager:
         except (OSError, http.client.HTTPException, ValueError, TypeError, KeyError) as error:
             raise HostError("ask", f"the Swarm manager {manager}", error) from error
 
-    def introduce(self, some: str, other: str) -> None:
-        classic_gossip.introduce(some, other)
+    def merge_gossip(self, some: str, other: str) -> None:
+        classic_gossip.merge_gossip(some, other)
 
     def _get_info(self, manager: str) -> Any:
         """Return `GET /info` of the manager at this `ip:port`.

@@ -28,7 +28,7 @@ class SystemClock:
         return time.monotonic()
 
     def uptime(self) -> float:
-        return time.clock_gettime(time.CLOCK_BOOTTIME) - _machine_began_s()
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - _machine_start_s()
 
     def wait(self, timeout_s: float) -> bool:
         # A wake from before the wait counts, because its event has not been handled yet.
@@ -41,7 +41,7 @@ class SystemClock:
 
 
 @functools.cache
-def _machine_began_s() -> float:
+def _machine_start_s() -> float:
     """Return when this machine started, in seconds after its kernel booted.
 
     A container shares the kernel with its host, and started when its process 1 did.

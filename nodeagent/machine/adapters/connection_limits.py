@@ -18,7 +18,7 @@ from time import monotonic
 
 # A slower download is useless: cloud-init/bootstrap.py gives up on the program after ten minutes.
 MIN_BYTES_PER_S = 25_000
-AHEAD_S = 5.0  # can be earned in advance, so that a short stall does not end a download
+MAX_CREDIT_S = 5.0  # can be earned in advance, so that a short stall does not end a download
 MIN_CHECK_INTERVAL_S = 0.05
 ACCEPT_RETRY_S = 1.0  # before the next accept, when the process has too many open files
 
@@ -34,7 +34,7 @@ class ClientConnection:
     def credit_bytes(self, size: int) -> None:
         """Credit the client with the time that it earns by receiving this many bytes."""
         earned_until_s = self._earned_until_s + size / MIN_BYTES_PER_S
-        self._earned_until_s = min(earned_until_s, monotonic() + AHEAD_S)
+        self._earned_until_s = min(earned_until_s, monotonic() + MAX_CREDIT_S)
 
     def lag_s(self) -> float:
         """Return how far the client is behind the minimum rate; negative while it has credit."""

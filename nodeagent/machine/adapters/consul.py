@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.errors import Denied, HostError, NoAnswer, Secret
+from nodeagent.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine import consul_api, json_text
 from nodeagent.machine.adapters.consul_services import (
     nodes_with_service,
@@ -50,10 +50,10 @@ from nodeagent.machine.model import (
     Policy,
     Raft,
     RaftPeer,
-    Registered,
+    RegisteredContainer,
     Service,
     Token,
-    is_own_service,
+    is_node_service_id,
 )
 
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ class LocalConsul:
             if isinstance(error.__cause__, ConnectionError):
                 return None
             if error_status(error.__cause__) == http.client.FORBIDDEN:
-                raise Denied("ask", "Consul", error.cause) from error
+                raise AccessDenied("ask", "Consul", error.cause) from error
             raise
         try:
             config = agent_self["Config"]
@@ -169,7 +169,7 @@ class LocalConsul:
 
     def members(self) -> tuple[Member, ...]:
         with self._call("list the members of", "recovery") as client:
-            return consul_api.members_in(client.agent.members())
+            return consul_api.parse_members(client.agent.members())
 
     def join(self, address: str) -> None:
         with self._call(f"join {address} to", "recovery") as client:
@@ -240,7 +240,7 @@ class LocalConsul:
         named = [entry for entry in entries if entry["ServiceName"] == service]
         return services_by_node(named, service)
 
-    def passing(self, service: str) -> frozenset[str]:
+    def passing_nodes(self, service: str) -> frozenset[str]:
         instances = self._health_entries(service, only_passing=True)
         return nodes_with_service(instances, service)
 
@@ -306,7 +306,7 @@ class LocalConsul:
 
     # -- direct connections to other nodes
 
-    def is_open(self, address: str) -> bool:
+    def is_rpc_port_open(self, address: str) -> bool:
         rpc = (address, paths.CONSUL_RPC_PORT)
         try:
             with socket.create_connection(rpc, RPC_CONNECT_TIMEOUT_S):
@@ -314,7 +314,7 @@ class LocalConsul:
         except OSError:
             return False
 
-    def knock(self, address: str) -> str:
+    def probe_gossip(self, address: str) -> str:
         gossip = (address, paths.CONSUL_GOSSIP_PORT)
         try:
             # Connect first: if nothing listens there, Consul would try for many seconds.
@@ -328,7 +328,7 @@ class LocalConsul:
             pass  # the caller learns from gossip that the node is down
         return ""
 
-    def greet(self, address: str, name: str) -> str:
+    def probe_tls(self, address: str, name: str) -> str:
         return certificate_error(self._config, address, name)
 
     # -- keys and sessions
@@ -415,7 +415,7 @@ class LocalConsul:
             checks = client.agent.checks()
         services = {}
         for id_, entry in entries.items():
-            if not is_own_service(id_):
+            if not is_node_service_id(id_):
                 continue
             service = parse_service(entry)
             if f"service:{id_}" not in checks:
@@ -457,7 +457,7 @@ class LocalConsul:
             update[health](check_id, notes=note)
             self._check_outputs[service_id] = note
 
-    def container_services(self) -> Mapping[str, Registered]:
+    def container_services(self) -> Mapping[str, RegisteredContainer]:
         with self._call("list the containers' services in") as client:
             entries = client.agent.services()
             checks = client.agent.checks()

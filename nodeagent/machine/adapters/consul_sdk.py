@@ -101,7 +101,7 @@ def _decode_with_depth_limit(decode: Callable[[Any], Any], response: Any) -> Any
     try:
         return decode(response)
     except RecursionError:
-        shallow_body = json.dumps(json_text.parse_answer(response.body))
+        shallow_body = json.dumps(json_text.parse_response(response.body))
         return decode(response._replace(body=shallow_body))
 
 

@@ -10,17 +10,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import (
-    CONTAINER_DIGEST,
+    DEFINITION_DIGEST_KEY,
     JsonObject,
-    Registered,
+    RegisteredContainer,
     Service,
-    is_published,
+    is_published_port_id,
     service_id,
 )
 
-DEFINITION = "nodeagent-check"
+CHECK_META_KEY = "nodeagent-check"
 
 
 def register_arguments(service: Service) -> JsonObject:
@@ -39,7 +39,7 @@ def register_arguments(service: Service) -> JsonObject:
         "service_id": service.id,
         "port": service.port,
         "tags": list(service.tags),
-        "meta": {**service.meta, DEFINITION: definition},
+        "meta": {**service.meta, CHECK_META_KEY: definition},
         "check": {"Status": "passing", **check},
     }
 
@@ -50,8 +50,8 @@ def parse_service(entry: JsonObject) -> Service:
     Its meta may contain anything, because root on any worker can register services. An invalid
     check definition counts as no check.
     """
-    meta = dict(section(entry, "Meta"))
-    kind, _, value = meta.pop(DEFINITION, "").partition(" ")
+    meta = dict(nested_object(entry, "Meta"))
+    kind, _, value = meta.pop(CHECK_META_KEY, "").partition(" ")
     is_ttl = kind == "ttl" and re.fullmatch("[0-9]{1,6}", value)
     return Service(
         name=entry["Service"],
@@ -92,12 +92,14 @@ def nodes_with_service(instances: Iterable[JsonObject], name: str) -> frozenset[
     return frozenset(nodes)
 
 
-def registered_containers(entries: JsonObject, checks: JsonObject) -> dict[str, Registered]:
+def registered_containers(
+    entries: JsonObject, checks: JsonObject
+) -> dict[str, RegisteredContainer]:
     """Parse the containers' services in `GET /v1/agent/services` and `GET /v1/agent/checks`."""
     critical = {check["ServiceID"] for check in checks.values() if check["Status"] == "critical"}
     services = {}
     for id_, entry in entries.items():
-        if is_published(id_):
-            digest = section(entry, "Meta").get(CONTAINER_DIGEST, "")
-            services[id_] = Registered(digest, id_ in critical)
+        if is_published_port_id(id_):
+            digest = nested_object(entry, "Meta").get(DEFINITION_DIGEST_KEY, "")
+            services[id_] = RegisteredContainer(digest, id_ in critical)
     return services

@@ -22,7 +22,12 @@ from inotify_simple import Event, INotify, flags
 from nodeagent import paths
 from nodeagent.machine.adapters.engine_socket import EngineSocket
 from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
-from nodeagent.machine.published_containers import FILE, RunningContainer, Tell, read
+from nodeagent.machine.published_containers import (
+    CONFIG_FILE,
+    ContainersCallback,
+    RunningContainer,
+    parse_container,
+)
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +43,7 @@ Running = tuple[RunningContainer, ...]
 _ENGINE = EngineSocket(paths.ENGINE_SOCKET)
 
 
-def healthy_containers() -> frozenset[str] | None:
+def healthy_container_ids() -> frozenset[str] | None:
     """Return the ids of the healthy containers; None if the Engine does not respond.
 
     Call it only while the Engine is running: a connection to its socket would start it.
@@ -52,7 +57,7 @@ def healthy_containers() -> frozenset[str] | None:
         return None
 
 
-class EngineFiles:
+class ContainerWatcher:
     """Implements `Containers`."""
 
     def __init__(
@@ -69,7 +74,7 @@ class EngineFiles:
         self._healthy: frozenset[str] | None = None  # the Engine's last response
         self._next_query_at = 0.0
 
-    def watch(self, report: Tell, stop: threading.Event) -> None:
+    def watch(self, report: ContainersCallback, stop: threading.Event) -> None:
         while not stop.is_set():
             directories = _containers_directories(self._data_root())
             try:
@@ -86,7 +91,7 @@ class EngineFiles:
         files: _ContainerFiles,
         inotify: INotify,
         directories: Sequence[Path],
-        report: Tell,
+        report: ContainersCallback,
         stop: threading.Event,
     ) -> None:
         """Report each change, until the data-root has moved."""
@@ -186,7 +191,7 @@ class _ContainerFiles:
                 directory = self._container_directories.pop(event.wd, None)
                 if directory is not None:
                     self._running.pop(directory, None)
-            elif event.name == FILE and event.wd in self._container_directories:
+            elif event.name == CONFIG_FILE and event.wd in self._container_directories:
                 changed[self._container_directories[event.wd]] = True
         for directory in changed:
             self._read_container(directory)
@@ -207,8 +212,8 @@ class _ContainerFiles:
     def _read_container(self, directory: Path) -> None:
         container = None
         try:
-            text = (directory / FILE).read_text("utf-8")
-            container = read(text)
+            text = (directory / CONFIG_FILE).read_text("utf-8")
+            container = parse_container(text)
         except FileNotFoundError:
             pass
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:

@@ -8,10 +8,10 @@ from __future__ import annotations
 import socket
 import struct
 
-Place = tuple[str, int]  # an address and a port
+Endpoint = tuple[str, int]  # an address and a port
 
 
-def ask(server: Place, message: bytes, timeout_s: float) -> bytes:
+def query(server: Endpoint, message: bytes, timeout_s: float) -> bytes:
     """Send a query and return the server's response; raises OSError if none arrives."""
     with socket.create_connection(server, timeout_s) as connection:
         send(connection, message)

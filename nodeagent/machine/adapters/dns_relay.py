@@ -29,10 +29,10 @@ from nodeagent.machine.adapters.connection_limits import (
     ConnectionLimiter,
     TcpListener,
 )
-from nodeagent.machine.adapters.dns_by_tcp import Place
+from nodeagent.machine.adapters.dns_by_tcp import Endpoint
 
-MAX_AT_ONCE = 64  # over UDP and TCP together
-PATIENCE_S = 5.0  # for a query and its response; Consul responds in milliseconds, or never
+MAX_PARALLEL_QUERIES = 64  # over UDP and TCP together
+QUERY_TIMEOUT_S = 5.0  # for a query and its response; Consul responds in milliseconds, or never
 MAX_BYTES = 65535  # of a message
 HEADER_BYTES = 12
 
@@ -40,14 +40,14 @@ HEADER_BYTES = 12
 class DnsRelay:
     """Listens for UDP and TCP on at most one address."""
 
-    def __init__(self, consul: Callable[[], Place], port: int = paths.CONSUL_DNS_PORT) -> None:
+    def __init__(self, consul: Callable[[], Endpoint], port: int = paths.CONSUL_DNS_PORT) -> None:
         """`consul` returns Consul's DNS endpoint; it is called again for each query."""
         self._consul = consul
         self._port = port
         self._address = ""  # where it listens
         self._networks: tuple[str, ...] = ()
         self._domain = ""
-        self._limiter = ConnectionLimiter(MAX_AT_ONCE, PATIENCE_S)
+        self._limiter = ConnectionLimiter(MAX_PARALLEL_QUERIES, QUERY_TIMEOUT_S)
         self._opened = contextlib.ExitStack()  # closes the listeners on that address
 
     def listen(self, address: str, networks: tuple[str, ...], domain: str) -> None:
@@ -82,7 +82,7 @@ class DnsRelay:
         self._address = address
 
     def _is_allowed(self, address: str) -> bool:
-        return address != self._address and is_in(self._networks, address)
+        return address != self._address and is_host_in_networks(self._networks, address)
 
     def _receive_datagrams(self, listener: socket.socket) -> None:
         while True:
@@ -98,14 +98,14 @@ class DnsRelay:
                     self._limiter.serve(client[0], consul, handler)
 
     def _answer_datagram(
-        self, listener: socket.socket, sender: Place, query: bytes, client: ClientConnection
+        self, listener: socket.socket, sender: Endpoint, query: bytes, client: ClientConnection
     ) -> None:
         # There is no response to an invalid query, or while Consul is down.
         with contextlib.suppress(ValueError, HostError, dns.exception.DNSException):
             response = _refusal_if_outside(query, self._domain)
             if response is None:
                 consul = client.connection
-                consul.settimeout(PATIENCE_S)
+                consul.settimeout(QUERY_TIMEOUT_S)
                 consul.connect(self._consul())
                 consul.send(query)
                 response = consul.recv(MAX_BYTES)
@@ -118,7 +118,7 @@ class DnsRelay:
             query = dns_by_tcp.receive(client.connection)
             response = _refusal_if_outside(query, self._domain)
             if response is None:
-                response = dns_by_tcp.ask(self._consul(), query, PATIENCE_S)
+                response = dns_by_tcp.query(self._consul(), query, QUERY_TIMEOUT_S)
             dns_by_tcp.send(client.connection, response)
 
 
@@ -129,7 +129,7 @@ def _stop_receiving(thread: threading.Thread, datagrams: socket.socket) -> None:
     thread.join()
 
 
-def is_in(networks: Iterable[str], address: str) -> bool:
+def is_host_in_networks(networks: Iterable[str], address: str) -> bool:
     """Whether an address is in one of these networks, and is not its broadcast address."""
     client = ipaddress.IPv4Address(address)
     for network in map(ipaddress.IPv4Network, networks):

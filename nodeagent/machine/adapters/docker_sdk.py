@@ -100,7 +100,7 @@ class EngineClient(docker.APIClient, DirectSession):
         if binary:
             return response.content
         text = response.content.decode("utf-8", "replace")
-        return json_text.parse_answer(text or "null") if json else text
+        return json_text.parse_response(text or "null") if json else text
 
 
 @contextlib.contextmanager

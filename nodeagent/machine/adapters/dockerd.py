@@ -18,7 +18,7 @@ from pathlib import Path
 from nodeagent.errors import HostError
 from nodeagent.machine import dockerd_flags
 from nodeagent.machine.adapters.subprocesses import run, version_output
-from nodeagent.machine.model import Word
+from nodeagent.machine.model import CommandWord
 
 TIMEOUT_S = 10
 NOBODY = 2**31 - 7  # a user that no account and no process has
@@ -66,7 +66,7 @@ class Dockerd:
             return None
         if self._facts is None or self._facts.program != program:
             output = version_output(str(program.path))
-            self._facts = _ProgramFacts(program, dockerd_flags.version_printed(output))
+            self._facts = _ProgramFacts(program, dockerd_flags.parse_version_output(output))
         return self._facts
 
     def version(self) -> str:
@@ -87,7 +87,7 @@ class Dockerd:
             self._facts = facts
         return bool(facts.has_consul)
 
-    def refusal(self, options: Path, command: tuple[Word, ...]) -> str:
+    def validation_error(self, options: Path, command: tuple[CommandWord, ...]) -> str:
         """Have the program check the file, or start it without the privileges to do any harm.
 
         An Engine before 23.0 has no --validate. It is started as a user who is not root: it
@@ -96,11 +96,11 @@ class Dockerd:
         program = self._find_program()
         if program is None:
             return "there is no dockerd"
-        if dockerd_flags.version_of(self.version()) < dockerd_flags.VALIDATE_SINCE:
+        if dockerd_flags.major_minor(self.version()) < dockerd_flags.VALIDATE_SINCE:
             flags = [word.text for word in command[1:]]
             return _start_as_nobody(program.path, flags, options)
         try:
-            run(*dockerd_flags.validation(program.path, command, options))
+            run(*dockerd_flags.validate_command(program.path, command, options))
         except HostError as error:
             if error.__cause__:  # it could not be run, or has timed out
                 raise
@@ -113,7 +113,7 @@ class Dockerd:
         So names of networks that are gone may be among them, which does no harm here.
         """
         try:
-            contents = Path(data_root, dockerd_flags.NETWORK_STORE).read_bytes()
+            contents = Path(data_root, dockerd_flags.NETWORK_DB).read_bytes()
         except FileNotFoundError:
             return ()
         except OSError as error:

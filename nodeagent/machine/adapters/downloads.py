@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from nodeagent.machine.adapters.helper_process import OutOfProcess, ignore
+from nodeagent.machine.adapters.helper_process import OutOfProcess, do_nothing
 
 
 class Downloads:
@@ -15,7 +15,7 @@ class Downloads:
         self._fetcher = OutOfProcess("nodeagent.machine.adapters.http_download", "WebFetcher")
 
     def fetch(self, location: str, path: Path, sha256: str, alive: Callable[[], None]) -> None:
-        self._fetcher.call("fetch", location, path, sha256, ignore, alive=alive)
+        self._fetcher.call("fetch", location, path, sha256, do_nothing, alive=alive)
 
     def digest(self, location: str) -> str:
         return str(self._fetcher.call("digest", location))
@@ -31,7 +31,7 @@ class ImageFiles:
         return str(self._images.call("id", image))
 
     def pull(self, image: str, archive: Path, alive: Callable[[], None]) -> None:
-        self._images.call("pull", image, archive, ignore, alive=alive)
+        self._images.call("pull", image, archive, do_nothing, alive=alive)
 
     def unpack_program(self, archive: Path, image: str, path: Path) -> str:
         return str(self._images.call("unpack_program", archive, image, path))

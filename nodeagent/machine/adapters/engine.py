@@ -14,11 +14,15 @@ import re
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer, Secret, without_tokens
-from nodeagent.machine.adapters.engine_responses import parse_swarm_info, stream_error, swarm_node
+from nodeagent.machine.adapters.engine_responses import (
+    parse_swarm_info,
+    parse_swarm_node,
+    stream_error,
+)
 from nodeagent.machine.adapters.engine_socket import EngineSocket
 from nodeagent.machine.adapters.files import replacing
 from nodeagent.machine.adapters.http_errors import (
@@ -27,7 +31,7 @@ from nodeagent.machine.adapters.http_errors import (
     ApiError,
     error_status,
 )
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import (
     Container,
     ContainerState,
@@ -35,10 +39,10 @@ from nodeagent.machine.model import (
     JsonObject,
     LogSettings,
     SwarmNode,
-    options_shown,
-    short_name,
+    effective_options,
+    short_hostname,
 )
-from nodeagent.machine.published_containers import RunningContainer, read_service
+from nodeagent.machine.published_containers import RunningContainer, parse_service
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 if TYPE_CHECKING:
@@ -120,9 +124,9 @@ class DockerDaemon:
             raise
         return EngineInfo(
             version=str(info.get("ServerVersion", "")),
-            options=options_shown(info),
+            options=effective_options(info),
             swarm=parse_swarm_info(info, self._root),
-            name=short_name(str(info.get("Name", ""))),
+            name=short_hostname(str(info.get("Name", ""))),
         )
 
     def log_settings(self) -> Mapping[str, LogSettings]:
@@ -148,7 +152,7 @@ class DockerDaemon:
         self._log_settings_by_id = settings_by_id  # drops the containers that are gone
         return settings_by_name
 
-    def stranded(self) -> Mapping[str, str]:
+    def container_start_errors(self) -> Mapping[str, str]:
         """Find them by their exit code.
 
         It is 255 after a power failure, and 128 if the container could not be started (moby
@@ -195,12 +199,12 @@ class DockerDaemon:
                 rotate_manager_token=True,
             )
 
-    def swarm_is_bare(self) -> bool:
+    def swarm_is_empty(self) -> bool:
         with self._call("list what is in the Swarm of") as client:
             contents = [client.services(), client.secrets(), client.configs()]
             return not any(contents) and len(client.nodes()) == 1
 
-    def swarm_ingress(self) -> Mapping[str, str]:
+    def swarm_ingress_options(self) -> Mapping[str, str]:
         with self._call("list the networks of") as client:
             networks = [network for network in client.networks() if network["Ingress"]]
             return (networks[0]["Options"] or {}) if networks else {}
@@ -214,41 +218,42 @@ class DockerDaemon:
 
     def swarm_nodes(self) -> tuple[SwarmNode, ...]:
         with self._call("list the nodes of the Swarm of") as client:
-            return tuple(map(swarm_node, client.nodes()))
+            return tuple(map(parse_swarm_node, client.nodes()))
 
-    def swarm_tasks(self, node_id: str) -> int:
+    def swarm_active_task_count(self, node_id: str) -> int:
         with self._call("list the tasks of the Swarm of") as client:
             tasks = client.tasks(filters={"node": [node_id]})
             states = [task["Status"]["State"] for task in tasks]
             return sum(state in UNFINISHED_TASK_STATES for state in states)
 
-    def swarm_lacking(self) -> int:
+    def swarm_missing_task_count(self) -> int:
         with self._call("list the services of the Swarm of") as client:
             return sum(_missing_tasks(client).values())
 
-    def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
+    def swarm_degraded_service_tasks(self) -> dict[str, tuple[SwarmTask, ...]]:
         with self._call("list the tasks of the Swarm of") as client:
             tasks_by_service = {
                 name: client.tasks(filters={"service": [name]}) for name in _missing_tasks(client)
             }
             return {
-                name: tuple(map(SwarmTask.of, tasks)) for name, tasks in tasks_by_service.items()
+                name: tuple(map(SwarmTask.from_api, tasks))
+                for name, tasks in tasks_by_service.items()
             }
 
     def swarm_services(self) -> tuple[SwarmService, ...]:
         with self._call("list the services of the Swarm of", newest_api=True) as client:
-            return tuple(map(SwarmService.of, client.services()))
+            return tuple(map(SwarmService.from_api, client.services()))
 
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
         with self._call("list the tasks of the Swarm of", newest_api=True) as client:
-            return tuple(map(SwarmTask.of, client.tasks()))
+            return tuple(map(SwarmTask.from_api, client.tasks()))
 
     def swarm_attached_nodes(self) -> frozenset[str]:
         filters = {"runtime": ["attachment"], "desired-state": ["running"]}
         with self._call("list the network attachments of the Swarm of") as client:
             return frozenset(task["NodeID"] for task in client.tasks(filters=filters))
 
-    def swarm_update(self, service: SwarmService, spec: JsonObject | None) -> str:
+    def swarm_update_service(self, service: SwarmService, spec: JsonObject | None) -> str:
         """Send the spec as it is; the service keeps its registry credentials.
 
         The SDK's `update_service` cannot roll back, drops the fields that it does not know, and
@@ -268,16 +273,16 @@ class DockerDaemon:
                 return str(error).rpartition("desc = ")[2]  # without the gRPC status code
         return ""
 
-    def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
+    def swarm_set_node(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
         operation = "change a node of the Swarm of"
         with self._call(operation) as client, _ignore_not_found(), _ignore_version_conflict():
             entry = client.inspect_node(node.id)
-            current = swarm_node(entry)
+            current = parse_swarm_node(entry)
             if (current.availability, current.labels) == (node.availability, node.labels):
                 spec = entry["Spec"] | {"Availability": availability, "Labels": dict(labels)}
                 client.update_node(node.id, entry["Version"]["Index"], spec)
 
-    def swarm_change(
+    def swarm_update_node(
         self,
         node_id: str,
         *,
@@ -302,19 +307,19 @@ class DockerDaemon:
             # Raft. They cannot be demoted, only removed.
             if "can't find manager in raft memberlist" not in error.cause:
                 raise
-            self.swarm_remove(node_id)
+            self.swarm_remove_node(node_id)
 
-    def swarm_published(self) -> tuple[RunningContainer, ...]:
+    def swarm_ingress_services(self) -> tuple[RunningContainer, ...]:
         with self._call("list the Swarm's services on") as client:
             entries = client.services()
-        services = map(read_service, entries)
+        services = map(parse_service, entries)
         return tuple(service for service in services if service)
 
-    def swarm_remove(self, node_id: str) -> None:
+    def swarm_remove_node(self, node_id: str) -> None:
         with self._call("remove a node of the Swarm of") as client, _ignore_not_found():
             client.remove_node(node_id, force=True)
 
-    def swarm_force_new(self, address: str) -> None:
+    def swarm_force_new_cluster(self, address: str) -> None:
         operation = "create a new raft for the Swarm of"
         info = self.info()
         if info is None or not info.swarm.is_manager:  # the Engine would create an empty Swarm
@@ -447,7 +452,7 @@ class DockerDaemon:
         """Run it on the host's network, with only the privileges that it needs."""
         environment = []
         if container.token:
-            environment = [f"{CONSUL_TOKEN}={container.token.reveal()}"]
+            environment = [f"{CONSUL_TOKEN_VARIABLE}={container.token.reveal()}"]
         definition = {
             "Image": container.image,
             "Entrypoint": list(container.entrypoint),
@@ -473,7 +478,7 @@ class DockerDaemon:
             client.create_container_from_config(definition, name=container.name)
             client.start(container.name)
 
-    def is_outdated(self, name: str) -> bool:
+    def has_outdated_image(self, name: str) -> bool:
         with self._call("compare the image of a container of") as client:
             container = client.inspect_container(name)
             image = client.inspect_image(container["Config"]["Image"])
@@ -487,9 +492,10 @@ class DockerDaemon:
         with self._call(f"restart container {name} in", JOIN_TIMEOUT_S) as client:
             client.restart(name, timeout=TIMEOUT_S)
 
-    def let_end(self, name: str) -> None:
+    def disable_restart_policy(self, name: str) -> None:
+        policy: Any = {"Name": "no"}  # types-docker lacks this name
         with self._call(f"change container {name} in") as client:
-            client.update_container(name, restart_policy={"Name": "no", "MaximumRetryCount": 0})
+            client.update_container(name, restart_policy=policy)
 
     def remove_container(self, name: str) -> None:
         with (
@@ -572,7 +578,7 @@ def _inspect_log_settings(client: EngineClient, listed: JsonObject) -> LogSettin
     return LogSettings(
         driver=config["Type"],
         opts=config["Config"] or {},
-        made=float(listed["Created"]),
+        created_at=float(listed["Created"]),
     )
 
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine.adapters.engine_socket import EngineSocket
 from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS, SHAPE_ERRORS, ApiError
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import JsonObject
 
@@ -80,7 +80,7 @@ class DockerImages:
             size_bytes=disk.f_blocks * disk.f_frsize,
             free_bytes=disk.f_bavail * disk.f_frsize,
             images=tuple(
-                replace(image, is_held=True) if image.id in self._refused_at else image
+                replace(image, is_in_use=True) if image.id in self._refused_at else image
                 for image in images
             ),
         )
@@ -181,7 +181,7 @@ class DockerImages:
         held |= {entry.get("ParentId") for entry in entries}
         task_names: dict[str, set[str]] = {}
         for container in containers:
-            if TASK_LABEL in section(container, "Labels"):
+            if TASK_LABEL in nested_object(container, "Labels"):
                 task_names.setdefault(container["ImageID"], set()).add(container["Image"])
         listed = {entry["Id"] for entry in entries}
         self._is_pulled = {id_: self._is_pulled[id_] for id_ in listed & self._is_pulled.keys()}
@@ -203,7 +203,7 @@ class DockerImages:
                 size_bytes=entry["Size"],
                 built_at=entry["Created"],
                 is_pulled=self._is_pulled.get(id_, False),
-                is_held=id_ in held,
+                is_in_use=id_ in held,
                 task_names=tuple(sorted(task_names.get(id_, ()))),
             )
             images.append(image)
@@ -218,9 +218,9 @@ def is_pulled(details: JsonObject, *, is_containerd: bool) -> bool:
     since API 1.53; before that, only a name with a digest in it does.
     """
     if not is_containerd:
-        tagged_at = section(details, "Metadata").get("LastTagTime", "0001")
+        tagged_at = nested_object(details, "Metadata").get("LastTagTime", "0001")
         return bool(details.get("RepoDigests")) and tagged_at.startswith("0001")
-    identity = section(details, "Identity")
+    identity = nested_object(details, "Identity")
     if identity.get("Build"):
         return False
     tags, digests = _tags_and_digests(details)

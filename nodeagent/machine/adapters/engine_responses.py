@@ -9,7 +9,7 @@ from __future__ import annotations
 import binascii
 from pathlib import Path
 
-from nodeagent.machine.model import JsonObject, SwarmInfo, SwarmNode, short_name
+from nodeagent.machine.model import JsonObject, SwarmInfo, SwarmNode, short_hostname
 
 _ORGANIZATION_OID = b"\x06\x03\x55\x04\x0a"  # the OID of O in an X.509 name, 2.5.4.10, in DER
 
@@ -61,7 +61,7 @@ def _cluster_id_in_certificate(data_root: Path) -> str:
     return value[2 : 2 + value[1]].decode("utf-8", "replace") if value else ""
 
 
-def swarm_node(node: JsonObject) -> SwarmNode:
+def parse_swarm_node(node: JsonObject) -> SwarmNode:
     """Parse an entry of `GET /nodes`. Raises KeyError or TypeError if it has another shape."""
     spec = node["Spec"]
     status = node["Status"]
@@ -70,7 +70,7 @@ def swarm_node(node: JsonObject) -> SwarmNode:
     address, _, _ = _text_field(manager, "Addr").rpartition(":")
     return SwarmNode(
         id=node["ID"],
-        name=short_name(_text_field(description, "Hostname")),
+        name=short_hostname(_text_field(description, "Hostname")),
         role=spec["Role"],
         state=status["State"],
         availability=spec["Availability"],

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.versions import version_numbers
 
 if TYPE_CHECKING:
     from nodeagent.machine.adapters.docker_sdk import EngineClient
@@ -49,7 +49,7 @@ class EngineSocket:
 
         version = self._daemon_api_version or self.ping(timeout_s)
         if not newest_api:
-            version = min(version, MAX_API_VERSION, key=numbers)
+            version = min(version, MAX_API_VERSION, key=version_numbers)
         try:
             with docker_sdk.open_client(self._path, timeout_s, version) as client:
                 yield client

@@ -25,8 +25,8 @@ from nodeagent.machine.adapters.connection_limits import (
 
 # With this limit, three servers serve a hundred new machines at once. With a higher one, all would
 # go to the first server and share its bandwidth; a client that is rejected tries the next server.
-MAX_AT_ONCE = 40
-PATIENCE_S = 20.0  # as long as the clients wait for a byte
+MAX_CLIENTS = 40
+MAX_LAG_S = 20.0  # as long as the clients wait for a byte
 MAX_REQUEST_BYTES = 8192
 CHUNK_BYTES = 1 << 16  # at the minimum rate, a chunk takes less time than a client's credit
 NOT_FOUND = b"HTTP/1.0 404 Not Found\r\nContent-Length: 0\r\n\r\n"
@@ -58,7 +58,7 @@ class FileServer:
         self._address = ""
         if not address:
             return
-        limiter = ConnectionLimiter(MAX_AT_ONCE, PATIENCE_S)
+        limiter = ConnectionLimiter(MAX_CLIENTS, MAX_LAG_S)
         try:
             self._listener = TcpListener((address, port), limiter, self._send_file)
         except OSError as error:

@@ -156,7 +156,7 @@ class LocalFiles:
 
         compileall.compile_dir(directory, quiet=2)  # skips what cannot be compiled or written
 
-    def enter(self, root: Path) -> None:
+    def chroot(self, root: Path) -> None:
         with _as_host_error("chroot into", root):
             os.chroot(root)  # so that absolute links resolve as they do on that machine
             os.chdir("/")
@@ -184,7 +184,7 @@ class LocalFiles:
         finally:
             os.close(descriptor)
 
-    def is_held(self, path: Path) -> bool:
+    def is_locked(self, path: Path) -> bool:
         if not path.exists():
             return False
         with _as_host_error("inspect", path):

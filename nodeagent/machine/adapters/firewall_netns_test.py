@@ -18,7 +18,7 @@ import threading
 from collections.abc import Iterator, Sequence
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import Stage, Way
+from nodeagent.machine.probe_protocol import NetworkPath, NetworkSetup
 
 CLONE_NEWNET = 0x40000000  # sched.h; Python has os.unshare and os.setns from 3.12 on
 COMMAND_TIMEOUT_S = 5.0
@@ -28,7 +28,7 @@ OUTSIDE_PORT = 443
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def rehearse(network: Stage, timeout_factor: float) -> list[str]:
+def probe_paths(network: NetworkSetup, timeout_factor: float) -> list[str]:
     """Return the error for each path, or ""; raises HostError if the copy cannot be set up."""
     results: list[str] = []
     errors: list[Exception] = []
@@ -49,17 +49,17 @@ def rehearse(network: Stage, timeout_factor: float) -> list[str]:
 
 
 def _test_paths(
-    network: Stage, opened: contextlib.ExitStack, timeout_factor: float
+    network: NetworkSetup, opened: contextlib.ExitStack, timeout_factor: float
 ) -> Iterator[str]:
     """Set up the namespaces, and yield the error for each path, or ""."""
-    namespaces = {name: _new_namespace(opened) for name in (network.card, *network.bridges)}
+    namespaces = {name: _new_namespace(opened) for name in (network.interface, *network.bridges)}
     _new_namespace(opened)  # the node's
     node_commands = [
         f"address add {address} dev {name}" for name, address in network.bridges.items()
     ]
     node_commands += [
-        f"address add {network.address} dev {network.card}",
-        f"route add default dev {network.card}",
+        f"address add {network.address} dev {network.interface}",
+        f"route add default dev {network.interface}",
     ]
     link_commands = []
     for name, namespace in namespaces.items():
@@ -74,15 +74,15 @@ def _test_paths(
 
     for name, namespace in namespaces.items():
         _enter_namespace(namespace)
-        containers = {path.address for path in network.ways if path.bridge == name}
-        addresses = containers or {network.outsider}
+        containers = {path.address for path in network.paths if path.bridge == name}
+        addresses = containers or {network.remote_address}
         gateway = network.bridges.get(name, network.address).partition("/")[0]
         peer_commands = ["link set lo up", "link set end up"]
         peer_commands += [f"address add {address} dev end" for address in sorted(addresses)]
         peer_commands.append(f"route add default via {gateway} dev end onlink")
         _run_in_namespace("ip -batch -", "\n".join(peer_commands))
     timeouts_s: Sequence[float] = CONNECT_TIMEOUTS_S
-    for path in network.ways:
+    for path in network.paths:
         error = ""
         for timeout_s in timeouts_s:
             error = _test_path(network, path, namespaces, timeout_s * timeout_factor)
@@ -93,17 +93,19 @@ def _test_paths(
         yield error
 
 
-def _test_path(network: Stage, path: Way, namespaces: dict[str, int], timeout_s: float) -> str:
+def _test_path(
+    network: NetworkSetup, path: NetworkPath, namespaces: dict[str, int], timeout_s: float
+) -> str:
     """Connect to a container's published port, or from a container without one to the outside.
 
     Returns the error, or "".
     """
-    server_namespace, client_namespace = namespaces[path.bridge], namespaces[network.card]
-    listen_endpoint = (path.address, path.inside)
+    server_namespace, client_namespace = namespaces[path.bridge], namespaces[network.interface]
+    listen_endpoint = (path.address, path.container_port)
     connect_endpoint = (network.address.partition("/")[0], path.port)
     if not path.port:
         server_namespace, client_namespace = client_namespace, server_namespace
-        listen_endpoint = connect_endpoint = (network.outsider, OUTSIDE_PORT)
+        listen_endpoint = connect_endpoint = (network.remote_address, OUTSIDE_PORT)
     _enter_namespace(server_namespace)
     with socket.create_server(listen_endpoint):
         _enter_namespace(client_namespace)

@@ -35,7 +35,7 @@ helper_process.serve({preload!r})
 """
 
 
-def ignore() -> None:
+def do_nothing() -> None:
     """The `alive` callback of a caller that needs no signs of progress."""
 
 
@@ -65,7 +65,7 @@ class OutOfProcess:
         return partial(self.call, method)
 
     def call(
-        self, method: str, *args: Any, alive: Callable[[], None] = ignore, **kwargs: Any
+        self, method: str, *args: Any, alive: Callable[[], None] = do_nothing, **kwargs: Any
     ) -> Any:
         """Return what the method returns, or raise the HostError that it raises.
 

@@ -56,7 +56,7 @@ class WebFetcher:
 
 
 @contextlib.contextmanager
-def at_hand(location: str) -> Iterator[Path]:
+def as_local_file(location: str) -> Iterator[Path]:
     """Yield a local file's path, or that of a temporary download; raises HostError."""
     if "://" not in location:
         yield Path(location)

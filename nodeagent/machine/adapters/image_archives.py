@@ -27,7 +27,7 @@ PROGRAM_PATH = "/bin:/usr/bin:/usr/local/bin:/usr/sbin:/usr/local/sbin:/sbin"
 _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"  # RFC 8878; Python 3.13 cannot read such layers
 
 
-class Images:
+class ImageArchives:
     """Implements `machine.protocols.Images`."""
 
     def id(self, image: str) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 STANDARD_INPUT = Path("-")
 
 
-def name_of(file: Path) -> str:
+def display_name(file: Path) -> str:
     """Return the file's name for messages."""
     return "standard input" if file == STANDARD_INPUT else str(file)
 
@@ -34,6 +34,6 @@ def decode(data: bytes) -> str:
     return data.decode(json.detect_encoding(data))
 
 
-def is_blank(data: bytes) -> bool:
+def is_zero_filled(data: bytes) -> bool:
     """Whether a file has only zero bytes, as a power cut can leave a newly written one."""
     return bool(data) and not data.strip(b"\0")

@@ -20,12 +20,16 @@ MAX_AGE_S = 300.0  # after which a value is read again in any case
 QUIET_S = 0.02
 
 # All of these change when a unit starts or stops, and on `systemctl daemon-reload`.
-UNITS = (Path("/run/systemd/units"), Path("/run/systemd"), Path("/run/systemd/generator"))
+SYSTEMD_DIRECTORIES = (
+    Path("/run/systemd/units"),
+    Path("/run/systemd"),
+    Path("/run/systemd/generator"),
+)
 
 _ABSENT = (0.0, 0)
 
 
-class Remembered(Generic[Value]):
+class MtimeCache(Generic[Value]):
     """A cache with one value for each key, which threads can share."""
 
     def __init__(self) -> None:
@@ -58,7 +62,7 @@ class Remembered(Generic[Value]):
                 self._entries[key] = (now_s, stamps, value)
         return value
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Drop all cached values."""
         with self._lock:
             self._entries.clear()

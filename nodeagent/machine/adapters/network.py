@@ -24,7 +24,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine import json_text, systemd_run
 from nodeagent.machine.adapters.subprocesses import run
-from nodeagent.machine.model import Interface, Listener, Rule, short_name
+from nodeagent.machine.model import Interface, Listener, Rule, short_hostname
 
 WATCH_RETRY_S = 5  # before listening again after an error
 STOP_CHECK_INTERVAL_S = 60  # how often a watcher checks whether it has to stop
@@ -55,7 +55,7 @@ class LocalNetwork:
 
     def hostname(self) -> str:
         # Consul's catalogue ignores the case of names, but its ACL rules do not.
-        return short_name(socket.gethostname())
+        return short_hostname(socket.gethostname())
 
     def rules(self) -> tuple[Rule, ...]:
         try:
@@ -79,7 +79,7 @@ class LocalNetwork:
             raise HostError("read", "the UDP sockets", f"unclear: {error!r}") from error
         return tuple(sorted(listeners, key=str))
 
-    def reaches(self, endpoint: str) -> bool:
+    def can_connect(self, endpoint: str) -> bool:
         address, _, port = endpoint.rpartition(":")
         try:
             connection = socket.create_connection((address, int(port)), CONNECT_TIMEOUT_S)
@@ -109,7 +109,7 @@ class LocalNetwork:
                 names.add(columns[0])
         return tuple(sorted(names))
 
-    def cut(self, address: str, port: int) -> None:
+    def kill_connections(self, address: str, port: int) -> None:
         """Run ss(8) in a transient unit, because the agent has no network privileges itself."""
         kill = ("ss", "--kill", "--tcp", "--numeric", "dst", address, "sport", "=", f":{port}")
         run(*systemd_run.command_line(*kill, options=("--wait", "--pipe")))

@@ -24,7 +24,13 @@ from nodeagent.errors import HostError
 from nodeagent.machine.adapters.engine_socket import EngineSocket
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
-from nodeagent.machine.overlay_fdb import Endpoints, Neighbour, Row, Tables, parse_endpoints
+from nodeagent.machine.overlay_fdb import (
+    FdbEntry,
+    Neighbour,
+    OverlayEndpoints,
+    OverlayTables,
+    parse_endpoints,
+)
 
 NAMESPACES = Path("/run/docker/netns")  # an overlay network's is named NUMBER-ID_PREFIX
 TIMEOUT_S = 3.0
@@ -71,17 +77,17 @@ class KernelOverlays:
         self._network_ids = {name: id_ for name, id_ in self._network_ids.items() if name in names}
         return names
 
-    def tables(self, overlay: str) -> Tables:
+    def tables(self, overlay: str) -> OverlayTables:
         with _host_errors("read the tables of", overlay), _open_netlink_in(overlay) as kernel:
             neighbours, _ = _dump_table(kernel, socket.AF_INET)
             permanent, learned = _dump_table(kernel, socket.AF_BRIDGE)
-        return Tables(
+        return OverlayTables(
             neighbours=frozenset(map(Neighbour._make, neighbours)),
-            rows=frozenset(map(Row._make, permanent)),
-            learned=frozenset(map(Row._make, learned)),
+            fdb_entries=frozenset(map(FdbEntry._make, permanent)),
+            learned=frozenset(map(FdbEntry._make, learned)),
         )
 
-    def endpoints(self, overlay: str) -> Endpoints:
+    def endpoints(self, overlay: str) -> OverlayEndpoints:
         """Use the full id once it is known: for a prefix, a manager has to query the leader."""
         network_id = self._network_ids.get(overlay) or overlay.partition("-")[2]
         with _host_errors("ask the Docker Engine about", overlay):
@@ -90,7 +96,7 @@ class KernelOverlays:
             self._network_ids[overlay] = network["Id"]
             return parse_endpoints(network)
 
-    def write(self, overlay: str, entry: Row) -> None:
+    def write(self, overlay: str, entry: FdbEntry) -> None:
         with _host_errors("write an FDB entry of", overlay), _open_netlink_in(overlay) as kernel:
             _request(
                 kernel,
@@ -99,7 +105,7 @@ class KernelOverlays:
                 _pack_fdb_entry(entry),
             )
 
-    def remove(self, overlay: str, entry: Row) -> None:
+    def remove(self, overlay: str, entry: FdbEntry) -> None:
         with _host_errors("remove an FDB entry of", overlay), _open_netlink_in(overlay) as kernel:
             _request(kernel, RTM_DELNEIGH, NLM_F_ACK, _pack_fdb_entry(entry))
 
@@ -212,7 +218,7 @@ def _parse_entry(body: bytes) -> _Entry:
     return _Entry(family, device, state, flags, attributes)
 
 
-def _pack_fdb_entry(entry: Row) -> bytes:
+def _pack_fdb_entry(entry: FdbEntry) -> bytes:
     """Return what `bridge fdb … MAC dev DEVICE dst NODE self permanent` sends."""
     body = NDMSG.pack(socket.AF_BRIDGE, entry.device, NUD_PERMANENT, NTF_SELF)
     mac = bytes.fromhex("".join(entry.mac.split(":")))

@@ -16,7 +16,7 @@ from nodeagent.machine.adapters.helper_process import HelperProcess
 PKI_PROCESS = HelperProcess("nodeagent.machine.adapters.pki")
 
 
-def ask() -> None:
+def start() -> None:
     """Start the helper process and `dockerd --version`, without waiting for either."""
     PKI_PROCESS.start()
     threading.Thread(target=_cache_dockerd_version, daemon=True).start()

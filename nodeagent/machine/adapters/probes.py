@@ -4,8 +4,8 @@ The protocol `Probes` in machine/probe_protocol.py documents the methods. What i
 empty. What this process is not allowed to see raises PermissionError, which is no fault of the
 machine. Any other failure raises HostError.
 
-Libraries that are slow to import, such as psutil, cryptography, py-consul and the Docker SDK, are
-imported where they are used: `diagnose` has to finish within 2 s.
+Libraries that are slow to import and seldom needed, such as cryptography, are imported where they
+are used: `diagnose` has to finish within 2 s.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
-import functools
 import glob as globbing
 import os
 import re
@@ -31,10 +30,16 @@ from nodeagent.machine import boltdb, json_text
 from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
 from nodeagent.machine.adapters.subprocesses import version_output
-from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
+from nodeagent.machine.probe_protocol import (
+    COMMAND_TIMEOUT_S,
+    HttpResponse,
+    NetworkSetup,
+    Space,
+    Stat,
+    WriteTarget,
+)
 
 if TYPE_CHECKING:
-    from nodeagent.machine.adapters.consul_sdk import ConsulConnections
     from nodeagent.machine.adapters.http_session import DirectSession
 
 MAX_RESPONSE_BYTES = 4_194_304
@@ -86,10 +91,14 @@ class LocalProbes:
     """Implements `Probes`. The factor for all timeouts is measured once, by the constructor."""
 
     def __init__(self) -> None:
+        # Now, so that the import does not count against the time limit of the first probes.
+        from nodeagent.machine.adapters import consul_sdk
+
+        self._consul_connections = consul_sdk.ConsulConnections()
         pressure = None
         with contextlib.suppress(HostError, OSError):
             pressure = self.read("/proc/pressure/cpu")
-        self.patience = timeout_factor_for_pressure(pressure or "")
+        self.timeout_factor = timeout_factor_for_pressure(pressure or "")
 
     def read(self, path: str, max_bytes: int = 262_144) -> str | None:
         with _file_errors("read", path), open(path, "rb") as file:
@@ -103,10 +112,10 @@ class LocalProbes:
             return _decode(file.read(max_bytes))
         return None
 
-    def database_trouble(self, path: str) -> str:
+    def boltdb_error(self, path: str) -> str:
         with _file_errors("read", path), open(path, "rb") as file:
             head = file.read(boltdb.HEAD_BYTES)
-            return boltdb.trouble(head, os.fstat(file.fileno()).st_size)
+            return boltdb.describe_damage(head, os.fstat(file.fileno()).st_size)
         return ""
 
     def glob(self, pattern: str) -> tuple[str, ...]:
@@ -152,7 +161,7 @@ class LocalProbes:
                 command,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
-                timeout=timeout_s * self.patience,
+                timeout=timeout_s * self.timeout_factor,
                 check=False,
                 env=environment,
             )
@@ -175,14 +184,14 @@ class LocalProbes:
 
     def get(
         self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
-    ) -> Answer:
+    ) -> HttpResponse:
         request_headers = {"Host": "localhost", **(headers or {})}
         try:
             with self._session(url) as (session, session_url):
                 response, data = session.get_limited(
                     session_url,
                     headers=request_headers,
-                    timeout_s=timeout_s * self.patience,
+                    timeout_s=timeout_s * self.timeout_factor,
                     max_bytes=MAX_RESPONSE_BYTES,
                 )
         except REQUEST_ERRORS as error:
@@ -195,10 +204,10 @@ class LocalProbes:
         # Consul and the Engine send some errors as plain text.
         if "json" in response_headers.get("content-type", ""):
             try:
-                body = json_text.parse_answer(body)
+                body = json_text.parse_response(body)
             except ValueError as error:
                 raise HostError("ask", url, "its answer is not JSON") from error
-        return Answer(response.status_code, response_headers, body)
+        return HttpResponse(response.status_code, response_headers, body)
 
     @contextlib.contextmanager
     def _session(self, url: str) -> Iterator[tuple[DirectSession, str]]:
@@ -222,14 +231,8 @@ class LocalProbes:
             with DirectSession() as session:
                 yield session, url
 
-    @functools.cached_property
-    def _consul_connections(self) -> ConsulConnections:
-        from nodeagent.machine.adapters import consul_sdk
-
-        return consul_sdk.ConsulConnections()
-
     def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
-        limit_s = timeout_s * self.patience
+        limit_s = timeout_s * self.timeout_factor
         try:
             connection = socket.create_connection((address, port), limit_s)
         except OSError as error:
@@ -242,7 +245,7 @@ class LocalProbes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-        limit_s = timeout_s * self.patience
+        limit_s = timeout_s * self.timeout_factor
         try:
             with (
                 socket.create_connection((address, port), limit_s) as plain,
@@ -254,14 +257,16 @@ class LocalProbes:
             raise HostError("ask for a certificate", server, _network_error_text(error)) from error
         return ssl.DER_cert_to_PEM_cert(certificate or b"")
 
-    def ask_dns(self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4) -> str:
+    def query_dns(
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+    ) -> str:
         import dns.exception
         import dns.message
         import dns.query
         import dns.rcode
 
         query = dns.message.make_query(name, kind)
-        limit_s = timeout_s * self.patience
+        limit_s = timeout_s * self.timeout_factor
         try:
             response = dns.query.udp(query, server, limit_s, port)
         except dns.exception.Timeout:
@@ -285,15 +290,15 @@ class LocalProbes:
             return getattr(error, "strerror", None) or str(error)
         return ""
 
-    def write(self, targets: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+    def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:
         from nodeagent.machine.adapters.write_probe import try_writes
 
-        return try_writes(targets, timeout_s * self.patience)
+        return try_writes(targets, timeout_s * self.timeout_factor)
 
-    def rehearse(self, setup: Stage) -> list[str]:
-        from nodeagent.machine.adapters.firewall_netns_test import rehearse
+    def probe_paths(self, setup: NetworkSetup) -> list[str]:
+        from nodeagent.machine.adapters.firewall_netns_test import probe_paths
 
-        return rehearse(setup, self.patience)
+        return probe_paths(setup, self.timeout_factor)
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         from cryptography import x509
@@ -304,7 +309,7 @@ class LocalProbes:
             raise HostError("read", "a certificate", error) from error
         return [_describe_certificate(certificate) for certificate in certificates]
 
-    def pairs(self, pem: str, authorities: str) -> dict[str, bool]:
+    def verify_certificate(self, pem: str, authorities: str) -> dict[str, bool]:
         from cryptography import x509
 
         try:

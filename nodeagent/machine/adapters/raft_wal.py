@@ -56,7 +56,7 @@ def read(directory: Path, unlock_key: str) -> SwarmStore:
     store = _newest_snapshot(directory, keys)
     entries: list[bytes] = []
     for entry in _read_wal_entries(directory, store.index):
-        position = protobuf.number(entry, 3) - store.index - 1
+        position = protobuf.int_field(entry, 3) - store.index - 1
         if position > len(entries):
             raise ValueError("entries are missing in it")
         # A repeated index is from a new leader, and overwrites all entries from there on.
@@ -64,12 +64,12 @@ def read(directory: Path, unlock_key: str) -> SwarmStore:
         if position >= 0:
             entries.append(entry)
     for entry in entries:
-        is_membership_change = protobuf.number(entry, 1) != 0
+        is_membership_change = protobuf.int_field(entry, 1) != 0
         if not is_membership_change:
-            store.apply(_decrypt(protobuf.part(entry, 4), keys))
+            store.apply(_decrypt(protobuf.bytes_field(entry, 4), keys))
     if entries:
-        store.index = protobuf.number(entries[-1], 3)
-        store.term = protobuf.number(entries[-1], 2)
+        store.index = protobuf.int_field(entries[-1], 3)
+        store.term = protobuf.int_field(entries[-1], 2)
     return store
 
 
@@ -83,15 +83,15 @@ def _wal_keys(key_file: str, unlock_key: str) -> list[bytes]:
 
 
 def _decrypt(record: bytes, keys: Sequence[bytes]) -> bytes:
-    algorithm = protobuf.number(record, 1)
-    data = protobuf.part(record, 2)
+    algorithm = protobuf.int_field(record, 1)
+    data = protobuf.bytes_field(record, 2)
     if algorithm == _PLAIN:
         return data
     if algorithm != _SECRETBOX:
         raise ValueError("it is encrypted for FIPS mode, which nodeagent cannot read")
     for key in keys:
         try:
-            return SecretBox(key).decrypt(data, protobuf.part(record, 3))
+            return SecretBox(key).decrypt(data, protobuf.bytes_field(record, 3))
         except CryptoError:
             continue
     raise ValueError("a part of it cannot be decrypted")
@@ -101,10 +101,10 @@ def _newest_snapshot(directory: Path, keys: Sequence[bytes]) -> SwarmStore:
     files = sorted((directory / _SNAPSHOTS).glob("*.snap"))  # TERM-INDEX.snap
     if not files:
         return SwarmStore()
-    snapshot = protobuf.part(files[-1].read_bytes(), 2)
-    content = _decrypt(protobuf.part(snapshot, 1), keys)
-    index, term = protobuf.number(snapshot, 2, 2), protobuf.number(snapshot, 2, 3)
-    return SwarmStore.parse(index, term, protobuf.part(content, 3))
+    snapshot = protobuf.bytes_field(files[-1].read_bytes(), 2)
+    content = _decrypt(protobuf.bytes_field(snapshot, 1), keys)
+    index, term = protobuf.int_field(snapshot, 2, 2), protobuf.int_field(snapshot, 2, 3)
+    return SwarmStore.parse(index, term, protobuf.bytes_field(content, 3))
 
 
 def _read_wal_entries(directory: Path, after_index: int) -> Iterator[bytes]:
@@ -114,8 +114,8 @@ def _read_wal_entries(directory: Path, after_index: int) -> Iterator[bytes]:
         del files[0]
     for path in files:
         for record in _read_wal_records(path):
-            if protobuf.number(record, 1) == _ENTRY:
-                yield protobuf.part(record, 3)
+            if protobuf.int_field(record, 1) == _ENTRY:
+                yield protobuf.bytes_field(record, 3)
 
 
 def _read_wal_records(path: Path) -> Iterator[bytes]:

@@ -18,7 +18,7 @@ from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine import json_text
 from nodeagent.machine.adapters import dns_by_tcp, mtime_cache
-from nodeagent.machine.adapters.mtime_cache import Remembered
+from nodeagent.machine.adapters.mtime_cache import MtimeCache
 from nodeagent.machine.adapters.subprocesses import run
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ CONSUL_LINK_LOCAL = ("169.254.53.53", 53)
 _RESOLVED = "org.freedesktop.resolve1"
 _MANAGER = (_RESOLVED, "/org/freedesktop/resolve1", f"{_RESOLVED}.Manager")
 _LINKS = Path("/run/systemd/resolve/netif")  # where it stores each interface's settings
-_BUSCTL_OUTPUTS: Remembered[str] = Remembered()
+_BUSCTL_OUTPUTS: MtimeCache[str] = MtimeCache()
 
 
 class DnsResolver:
@@ -72,10 +72,10 @@ class DnsResolver:
         unique_addresses = dict.fromkeys(addresses)  # in the order of the answers
         return tuple(unique_addresses)
 
-    def routed(self, interface: str) -> tuple[str, ...]:
+    def routing_domains(self, interface: str) -> tuple[str, ...]:
         """Query systemd-resolved over D-Bus; see org.freedesktop.resolve1(5)."""
         output = _BUSCTL_OUTPUTS.get(
-            interface, (_LINKS, *mtime_cache.UNITS), _read_resolved_properties
+            interface, (_LINKS, *mtime_cache.SYSTEMD_DIRECTORIES), _read_resolved_properties
         )
         try:
             return _domains_routed_to_consul(output, interface)
@@ -89,7 +89,7 @@ def _read_resolved_properties() -> str:
     return run("busctl", "--json=short", "get-property", *_MANAGER, "DNSEx", "Domains")
 
 
-def _query_consul(server: dns_by_tcp.Place, name: str) -> tuple[str, ...]:
+def _query_consul(server: dns_by_tcp.Endpoint, name: str) -> tuple[str, ...]:
     """Return the names of the machines that offer a service.
 
     Raises HostError for an invalid response, and OSError if the connection fails.
@@ -101,7 +101,7 @@ def _query_consul(server: dns_by_tcp.Place, name: str) -> tuple[str, ...]:
 
     try:
         query = dns.message.make_query(name, dns.rdatatype.SRV)
-        wire = dns_by_tcp.ask(server, query.to_wire(), LIFETIME_S)
+        wire = dns_by_tcp.query(server, query.to_wire(), LIFETIME_S)
         response = dns.message.from_wire(wire)
     except dns.exception.DNSException as error:
         raise HostError("resolve SRV of", name, error) from error

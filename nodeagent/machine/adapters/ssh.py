@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from nodeagent.errors import AnotherKey, HostError, NotReached
+from nodeagent.errors import HostError, HostKeyMismatch, LoginError
 from nodeagent.machine.adapters import subprocesses
 
 CONNECT_TIMEOUT_S = 10
@@ -102,10 +102,10 @@ class SshClient:
         lines = message.splitlines() or [f"exit status {exit_code}"]
         last_line = lines[-1][:MAX_MESSAGE_CHARACTERS]
         if exit_code == SSH_ERROR_EXIT_CODE:
-            raise NotReached("log in to", machine, last_line, f"try: ssh {destination}")
+            raise LoginError("log in to", machine, last_line, f"try: ssh {destination}")
         raise HostError("set up", machine, last_line)
 
-    def known_key(self, machine: str) -> str:
+    def known_host_key(self, machine: str) -> str:
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
         login = self._login_settings(machine)
         for file in (self._known_hosts, *login.user_files, *login.global_files):
@@ -153,9 +153,9 @@ class SshClient:
             if _find_known_host(login.name, file):
                 commands.append(shlex.join(["ssh-keygen", "-R", login.name, "-f", file]))
         [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
-        return AnotherKey(machine, present_key, " && ".join(commands))
+        return HostKeyMismatch(machine, present_key, " && ".join(commands))
 
-    def is_open(self, machine: str, port: int) -> bool:
+    def is_port_reachable(self, machine: str, port: int) -> bool:
         """Whether packets to a port get through all firewalls, even if nothing listens on it."""
         host = self._login_settings(machine).host
         try:

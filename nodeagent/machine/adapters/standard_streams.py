@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any, TextIO
 
-from nodeagent.machine.terminal_text import readable
+from nodeagent.machine.terminal_text import sanitize
 
 # How each stream is opened if it was closed. Output then fails only when it is written, so
 # `nodeagent apply >&-` can do its work.
@@ -62,7 +62,7 @@ class _SanitizedStream:
         self._stream = stream
 
     def write(self, text: str) -> int:
-        self._stream.write(readable(text))
+        self._stream.write(sanitize(text))
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
@@ -83,12 +83,12 @@ def _reopen(descriptor: int, name: str) -> None:
     setattr(sys, name, os.fdopen(descriptor, mode))
 
 
-def is_full(error: OSError) -> bool:
+def is_output_error(error: OSError) -> bool:
     """Whether this error is from writing to a standard output that is closed, full or failing."""
     return error.filename is None and error.errno in _WRITE_ERRORS
 
 
-def drop_output() -> None:
+def discard_output() -> None:
     """Send buffered output to /dev/null, so that Python does not fail to flush it at exit."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, sys.stdout.fileno())

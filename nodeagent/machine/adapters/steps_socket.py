@@ -22,8 +22,8 @@ END = b"end\n"
 BEGIN_TIMEOUT_S = 0.2  # an agent stopped by a signal accepts connections, and sends nothing
 LINE_TIMEOUT_S = 20.0  # an Engine whose Swarm has no leader takes this long to respond
 
-Tell = Callable[[JsonObject], object]  # is called for each step
-ObserveSteps = Callable[[Tell], object]  # observes the steps, and reports each
+StepCallback = Callable[[JsonObject], object]  # is called for each step
+ObserveSteps = Callable[[StepCallback], object]  # observes the steps, and reports each
 
 
 def serve(path: Path, observe: ObserveSteps) -> None:
@@ -64,7 +64,7 @@ def _send_report(connection: socket.socket, observe: ObserveSteps) -> None:
     connection.sendall(END)
 
 
-def ask(path: Path, on_step: Tell) -> bool:
+def query(path: Path, on_step: StepCallback) -> bool:
     """Pass each step that the agent reports to `on_step`; return whether the report was complete.
 
     It is incomplete if no agent is running, or if the agent exits meanwhile.

@@ -27,9 +27,9 @@ from sdnotify import SystemdNotifier
 from nodeagent import paths
 from nodeagent.errors import HostError, without_tokens
 from nodeagent.machine.adapters import mtime_cache
-from nodeagent.machine.adapters.mtime_cache import Remembered
+from nodeagent.machine.adapters.mtime_cache import MtimeCache
 from nodeagent.machine.adapters.subprocesses import run
-from nodeagent.machine.model import Mount, Unit, Word
+from nodeagent.machine.model import CommandWord, Mount, Unit
 
 WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
 START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEOUT_S at most
@@ -68,15 +68,17 @@ MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
 BRACED_VARIABLE = r"\$\{(\w+)\}"
 
-_UNIT_CACHE: Remembered[str] = Remembered()  # what `systemctl show` prints of each
-_MOUNT_CACHE: Remembered[tuple[Mount, ...]] = Remembered()
+_UNIT_CACHE: MtimeCache[str] = MtimeCache()  # what `systemctl show` prints of each
+_MOUNT_CACHE: MtimeCache[tuple[Mount, ...]] = MtimeCache()
 
 
 class SystemdManager:
     """systemd as pid 1 of this machine."""
 
     def __init__(
-        self, watched_paths: Iterable[Path] = mtime_cache.UNITS, unit_files: Path = paths.UNITS
+        self,
+        watched_paths: Iterable[Path] = mtime_cache.SYSTEMD_DIRECTORIES,
+        unit_files: Path = paths.UNITS,
     ) -> None:
         """`unit_files` is the machine's directory paths.UNITS, as this process sees it.
 
@@ -89,9 +91,9 @@ class SystemdManager:
         return Path("/run/systemd/system").is_dir()  # as sd_booted(3) does it
 
     def unit(self, name: str) -> Unit:
-        return self.look(name)[name]
+        return self.show_units(name)[name]
 
-    def look(self, *names: str) -> Mapping[str, Unit]:
+    def show_units(self, *names: str) -> Mapping[str, Unit]:
         """Query all units with one call of systemctl, unless all of them are cached."""
 
         @functools.cache
@@ -122,21 +124,22 @@ class SystemdManager:
         return dict(zip(names, paragraphs, strict=True))
 
     def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
-        directories = {path: places_of_mounts(path) for path in paths}
+        directories = {path: possible_mount_points(path) for path in paths}
         all_directories = tuple(sorted(set(itertools.chain(*directories.values()))))
         query = functools.partial(_query_mounts, all_directories)
         known = _MOUNT_CACHE.get(all_directories, self._watched_paths, query, _are_mounts_stable)
         return {
-            path: tuple(each for each in known if each.place in directories[path]) for path in paths
+            path: tuple(each for each in known if each.mount_point in directories[path])
+            for path in paths
         }
 
     def start(self, name: str) -> None:
         _systemctl("start", "--", name)
 
-    def begin(self, name: str) -> None:
+    def start_no_block(self, name: str) -> None:
         _systemctl("start", "--no-block", "--", name)
 
-    def start_soon(self, name: str) -> None:
+    def restart_no_block(self, name: str) -> None:
         _systemctl("restart", "--no-block", "--", name)
 
     def stop(self, name: str) -> None:
@@ -192,10 +195,10 @@ class SystemdManager:
         _systemctl("disable", "--now", "--", name)
         _reset_failed(name)
 
-    def forget_at_boot(self, name: str) -> None:
+    def disable_without_stop(self, name: str) -> None:
         _systemctl("disable", "--", name)
 
-    def reload(self) -> None:
+    def daemon_reload(self) -> None:
         _systemctl("daemon-reload")
 
     def reboot(self) -> None:
@@ -268,7 +271,7 @@ def _is_unit_stable(output: str) -> bool:
     return re.search(r"^ActiveState=(active|inactive|failed)$", output, re.M) is not None
 
 
-def places_of_mounts(path: Path) -> Sequence[Path]:
+def possible_mount_points(path: Path) -> Sequence[Path]:
     """Return the directories at which a mount would affect access to a path, outermost first."""
     target = Path(os.path.realpath(path))  # it may be a link to a disk
     directories = {path, *path.parents, target, *target.parents}
@@ -276,17 +279,17 @@ def places_of_mounts(path: Path) -> Sequence[Path]:
 
 
 def _query_mounts(directories: Sequence[Path]) -> tuple[Mount, ...]:
-    output = run(*command_for_mounts(directories))
-    return read_mounts(directories, output)
+    output = run(*show_mounts_command(directories))
+    return parse_mounts(directories, output)
 
 
-def command_for_mounts(directories: Sequence[Path]) -> Sequence[str]:
+def show_mounts_command(directories: Sequence[Path]) -> Sequence[str]:
     """Return the command that shows each mount point's unit; systemctl accepts paths as names."""
     shown_properties = ",".join(MOUNT_PROPERTIES)
     return ("systemctl", "show", "--property", shown_properties, "--", *map(str, directories))
 
 
-def read_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
+def parse_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
     """Return the actual and the configured mounts in the output of `show_mounts_command`."""
     paragraphs = output.split("\n\n")
     if len(paragraphs) != len(directories):
@@ -299,7 +302,7 @@ def read_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
             key, _, value = line.partition("=")
             values[key] = value
         mount = _parse_mount(directory, values)
-        is_known = mount.is_mounted or (values["LoadState"] == "loaded" and mount.file != "")
+        is_known = mount.is_mounted or (values["LoadState"] == "loaded" and mount.source_file != "")
         if is_known and not _is_bound_to_itself(mount):
             mounts.append(mount)
     return tuple(mounts)
@@ -311,10 +314,10 @@ def _is_bound_to_itself(mount: Mount) -> bool:
     The Engine does that with its data-root if / is not a shared mount, as in some containers (moby
     daemon/daemon_unix.go, `setupDaemonRootPropagation`).
     """
-    if not mount.is_mounted or mount.file:
+    if not mount.is_mounted or mount.source_file:
         return False
     try:
-        return mount.place.stat().st_dev == mount.place.parent.stat().st_dev
+        return mount.mount_point.stat().st_dev == mount.mount_point.parent.stat().st_dev
     except OSError:
         return False
 
@@ -329,10 +332,10 @@ def _parse_mount(directory: Path, values: Mapping[str, str]) -> Mount:
     return Mount(
         directory,
         disk,
-        file="" if file == MOUNTINFO else file,
+        source_file="" if file == MOUNTINFO else file,
         is_mounted=is_mounted,
-        is_awaited=values["Job"] != "",
-        since_s=since_us / 1e6,
+        is_pending=values["Job"] != "",
+        mounted_at_s=since_us / 1e6,
     )
 
 
@@ -352,7 +355,7 @@ def _file_system_uuid(directory: Path) -> str:
 
 
 def _are_mounts_stable(mounts: Iterable[Mount]) -> bool:
-    return not any(mount.is_awaited for mount in mounts)
+    return not any(mount.is_pending for mount in mounts)
 
 
 def _systemctl(*arguments: str) -> None:
@@ -360,8 +363,8 @@ def _systemctl(*arguments: str) -> None:
     try:
         run("systemctl", *arguments, timeout_s=START_TIMEOUT_S)
     finally:
-        _MOUNT_CACHE.forget()
-        _UNIT_CACHE.forget()  # the modification times may not show the change yet
+        _MOUNT_CACHE.clear()
+        _UNIT_CACHE.clear()  # the modification times may not show the change yet
 
 
 def _reset_failed(name: str) -> None:
@@ -403,7 +406,7 @@ def _wait_for_exit(pid: int, stop: threading.Event) -> None:
 
 def _parse_unit(output: str) -> Unit:
     """Parse a unit's paragraph of `systemctl show`, and read the files that it refers to."""
-    values, environment_files = properties(output)
+    values, environment_files = parse_properties(output)
     texts = {}
     for path in (*values["DropInPaths"].split(), *environment_files):
         with contextlib.suppress(OSError):  # an optional one may be absent
@@ -421,14 +424,14 @@ def _parse_unit(output: str) -> Unit:
         enabled=values["UnitFileState"],
         result=values["Result"],
         restarts=int(values["NRestarts"] or 0),
-        began_s=started_us / 1e6,
-        process_s=process_us / 1e6,
+        started_at_s=started_us / 1e6,
+        main_started_at_s=process_us / 1e6,
         cpu_s=cpu_s,
-        command=command(values, texts),
+        command=parse_exec_start(values, texts),
     )
 
 
-def properties(shown: str) -> tuple[dict[str, str], list[str]]:
+def parse_properties(shown: str) -> tuple[dict[str, str], list[str]]:
     """Return the PROPERTIES in the output of `systemctl show`, and the paths of EnvironmentFiles.
 
     The output has one line for each such file: `EnvironmentFiles=PATH (ignore_errors=yes)`. A
@@ -444,7 +447,9 @@ def properties(shown: str) -> tuple[dict[str, str], list[str]]:
     return values, environment_files
 
 
-def command(values: Mapping[str, str], files: Mapping[str, str]) -> tuple[Word, ...]:
+def parse_exec_start(
+    values: Mapping[str, str], files: Mapping[str, str]
+) -> tuple[CommandWord, ...]:
     """Return the words of a unit's ExecStart, each with the file that it comes from.
 
     `values` are the unit's properties, and `files` the texts of its drop-ins and environment files
@@ -463,7 +468,7 @@ def command(values: Mapping[str, str], files: Mapping[str, str]) -> tuple[Word, 
         found = [path for path in drop_ins if re.search(f"^{setting}", files.get(path, ""), re.M)]
         return found[-1] if found else values["FragmentPath"]
 
-    variables: dict[str, Word] = {}
+    variables: dict[str, CommandWord] = {}
     for assignment in shlex.split(values["Environment"]):
         name = re.escape(assignment.partition("=")[0])
         variables |= _parse_assignments([assignment], file_with(rf"\s*Environment\s*=.*\b{name}="))
@@ -472,33 +477,35 @@ def command(values: Mapping[str, str], files: Mapping[str, str]) -> tuple[Word, 
             variables |= _parse_assignments(text.splitlines(), path)
 
     unit_file = file_with(r"\s*ExecStart\s*=")
-    words: list[Word] = []
+    words: list[CommandWord] = []
     for argument in arguments[1].split():
         words += _expand_argument(argument, variables, unit_file)
     return tuple(words)
 
 
-def _expand_argument(argument: str, variables: Mapping[str, Word], unit_file: str) -> list[Word]:
+def _expand_argument(
+    argument: str, variables: Mapping[str, CommandWord], unit_file: str
+) -> list[CommandWord]:
     """Expand the variables in one argument of ExecStart, and return the resulting words."""
-    unset = Word("", unit_file)
+    unset = CommandWord("", unit_file)
     whole = re.fullmatch(r"\$(\w+)", argument)
     if whole:
         variable = variables.get(whole[1], unset)
-        return [Word(text, variable.place) for text in variable.text.split()]
+        return [CommandWord(text, variable.source_file) for text in variable.text.split()]
 
     first = re.search(BRACED_VARIABLE, argument)
     if first is None:
-        return [Word(argument, unit_file)]
+        return [CommandWord(argument, unit_file)]
 
     def substitute(match: re.Match[str]) -> str:
         return variables.get(match[1], unset).text
 
     text = re.sub(BRACED_VARIABLE, substitute, argument)
-    source_file = variables.get(first[1], unset).place
-    return [Word(text, source_file)]
+    source_file = variables.get(first[1], unset).source_file
+    return [CommandWord(text, source_file)]
 
 
-def _parse_assignments(lines: Iterable[str], path: str) -> dict[str, Word]:
+def _parse_assignments(lines: Iterable[str], path: str) -> dict[str, CommandWord]:
     """Parse the lines `NAME=value` of a file into a mapping by name.
 
     A value may be quoted. Other lines are ignored.
@@ -508,5 +515,5 @@ def _parse_assignments(lines: Iterable[str], path: str) -> dict[str, Word]:
         assignment = re.match(r"""\s*(\w+)=(["']?)(.*)\2\s*$""", line)
         if assignment:
             name, _quote, value = assignment.groups()
-            variables[name] = Word(value, path)
+            variables[name] = CommandWord(value, path)
     return variables

@@ -14,17 +14,17 @@ import termios
 import tty
 from typing import Any
 
-from nodeagent.machine.terminal_text import own
+from nodeagent.machine.terminal_text import trusted
 
 # https://invisible-island.net/xterm/ctlseqs/ctlseqs.html
-ENTER = "\x1b[?1049h\x1b[?25l"  # and hide the cursor
-LEAVE = "\x1b[?25h\x1b[?1049l"
-HOME = "\x1b[H"  # the cursor to the upper left
+ENTER_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l"  # and hide the cursor
+LEAVE_ALTERNATE_SCREEN = "\x1b[?25h\x1b[?1049l"
+CURSOR_HOME = "\x1b[H"  # the cursor to the upper left
 CLEAR_LINE = "\x1b[K"
 CLEAR_BELOW = "\x1b[J"
 
 
-def can_be_drawn_on() -> bool:
+def supports_escape_sequences() -> bool:
     """Whether standard output is a terminal that supports escape sequences."""
     terminal_type = os.environ.get("TERM", "dumb")
     return sys.stdout.isatty() and terminal_type != "dumb"
@@ -32,7 +32,7 @@ def can_be_drawn_on() -> bool:
 
 def has_colours() -> bool:
     """Whether output may be in colour: https://no-color.org."""
-    return can_be_drawn_on() and "NO_COLOR" not in os.environ
+    return supports_escape_sequences() and "NO_COLOR" not in os.environ
 
 
 class Screen:
@@ -47,11 +47,11 @@ class Screen:
         if sys.stdin.isatty():
             self._settings = termios.tcgetattr(sys.stdin)
             tty.setcbreak(sys.stdin)
-        self._write(own(ENTER))
+        self._write(trusted(ENTER_ALTERNATE_SCREEN))
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._write(own(LEAVE))
+        self._write(trusted(LEAVE_ALTERNATE_SCREEN))
         if self._settings is not None:
             termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, self._settings)
 
@@ -62,13 +62,13 @@ class Screen:
         """
         height = shutil.get_terminal_size().lines
         lines = text.removesuffix("\n").split("\n")[: height - 1]
-        drawn_lines = "".join(f"{own(CLEAR_LINE)}{line}\n" for line in lines)
-        frame = own(HOME) + drawn_lines + own(CLEAR_BELOW)
+        drawn_lines = "".join(f"{trusted(CLEAR_LINE)}{line}\n" for line in lines)
+        frame = trusted(CURSOR_HOME) + drawn_lines + trusted(CLEAR_BELOW)
         if frame != self._shown:
             self._write(frame)
             self._shown = frame
 
-    def is_left(self, within_s: float) -> bool:
+    def wait_for_quit(self, within_s: float) -> bool:
         """Wait this long for a key; return whether it was q, or the terminal was closed."""
         inputs = [sys.stdin] if self._settings is not None else []
         readable, _, _ = select.select(inputs, [], [], within_s)

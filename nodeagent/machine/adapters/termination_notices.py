@@ -30,7 +30,7 @@ _FAILURES = (OSError, http.client.HTTPException, ValueError, KeyError, TypeError
 _Provider = Callable[[], TerminationNotice]
 
 
-class Notices:
+class TerminationNoticePoller:
     """Detects the provider by the first valid response, and afterwards polls only that one."""
 
     def __init__(self, address: str = paths.METADATA_ADDRESS, port: int = 80) -> None:
@@ -40,7 +40,7 @@ class Notices:
         self._last_notice = TerminationNotice()
         self._azure_timeout_s = FIRST_AZURE_TIMEOUT_S
 
-    def ask(self) -> TerminationNotice | None:
+    def poll(self) -> TerminationNotice | None:
         """Return the current termination notice; None if none of these providers responds.
 
         While the machine's own provider fails to respond, its last notice is returned.
@@ -51,7 +51,7 @@ class Notices:
             self._poll_first_responding(self._provider)
         return self._last_notice if self._provider else None
 
-    def ask_at_shutdown(self, *, with_azure: bool) -> TerminationNotice:
+    def poll_at_shutdown(self, *, with_azure: bool) -> TerminationNotice:
         """Return the current termination notice, without a long wait.
 
         Poll Azure only on a machine whose agent polls it anyway: for a day after any request, a

@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import astuple
 
-from nodeagent.machine.probe_protocol import Place
+from nodeagent.machine.probe_protocol import WriteTarget
 
 # It prints one line for each directory: the error, or nothing. For O_TMPFILE, see open(2).
 _PROBE_SCRIPT = """
@@ -44,7 +44,7 @@ for path, source, uid, gid, is_written in json.loads(sys.argv[1]):
 """
 
 
-def try_writes(directories: Sequence[Place], timeout_s: float) -> list[str]:
+def try_writes(directories: Sequence[WriteTarget], timeout_s: float) -> list[str]:
     """Return the error for each directory, or ""; the list ends at the first one that hangs."""
     job = json.dumps([astuple(directory) for directory in directories])
     process = subprocess.Popen(

@@ -9,17 +9,17 @@ from dataclasses import dataclass
 
 from nodeagent import paths
 from nodeagent.errors import RefusedError
-from nodeagent.machine.dockerd_flags import version_of
+from nodeagent.machine.dockerd_flags import major_minor
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.terminal_text import one_line
 from nodeagent.operations.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.preflight import MIN_PYTHON
 from nodeagent.spec import engine_options
-from nodeagent.spec.spec import NEW_IMAGE, Cluster, Consul, Swarm
+from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
 CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
 PORT_OFFSETS = (0, 1000, 2000, 3000)
@@ -95,7 +95,7 @@ class SwarmSurvey:
             address=first.facts.addresses[first.target.address],
             join=tuple(server.target.address for server in self.servers),
             domain=ALTERNATIVE_DOMAIN if free_offsets[0] else Cluster.domain,
-            consul=Consul(image=NEW_IMAGE, port_offset=free_offsets[0] or None),
+            consul=Consul(image=NEW_CONSUL_IMAGE, port_offset=free_offsets[0] or None),
             swarm=Swarm(mode="native"),
         )
 
@@ -170,11 +170,11 @@ def _obstacles(member: AdoptionCandidate, cluster: str) -> Iterator[str]:
     name, facts = member.name, member.facts
     if facts.cluster not in ("", cluster):
         yield f"{name} is a node of cluster {facts.cluster}"
-    if not re.fullmatch(NODE_NAME, name):
+    if not re.fullmatch(NODE_NAME_PATTERN, name):
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
     if facts.python < MIN_PYTHON:
         yield f"{name} has Python {facts.python[0]}.{facts.python[1]}, and needs 3.10 or newer"
-    if version_of(facts.engine) < engine.OLDEST:
+    if major_minor(facts.engine) < engine.MIN_VERSION:
         yield f"{name} has Docker Engine {facts.engine}, and needs 20.10 or newer"
     if facts.is_snap:
         yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"
@@ -210,7 +210,7 @@ def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
         present = engine_options.parse(facts.daemon_json or None)
     except ValueError:
         return "its daemon.json cannot be read"
-    record = engine_options.Record.parse(None)
+    record = engine_options.EngineOptionsRecord.parse(None)
     merged = engine_options.merge(cluster.engine, (dns.ADDRESS,), present, record, {}, {})
     names = [name for name, value in merged.options.items() if present.get(name) != value]
     return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

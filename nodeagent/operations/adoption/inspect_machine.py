@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters.engine_responses import swarm_node
-from nodeagent.machine.model import JsonObject, SwarmNode, short_name
+from nodeagent.machine.adapters.engine_responses import parse_swarm_node
+from nodeagent.machine.model import JsonObject, SwarmNode, short_hostname
 from nodeagent.machine.terminal_text import one_line
 
 # Runs on the machine as `python3 -`, and needs nothing but Python.
@@ -134,7 +134,7 @@ def _facts_from_json(answer: JsonObject) -> SwarmMachineFacts:
     interfaces = map(ipaddress.IPv4Interface, answer["addresses"])
     major, minor = answer["python"]
     return SwarmMachineFacts(
-        name=short_name(short_text("hostname")),
+        name=short_hostname(short_text("hostname")),
         processor=short_text("processor"),
         python=(int(major), int(minor)),
         addresses={str(each.ip): str(each.network) for each in interfaces},
@@ -152,5 +152,5 @@ def _facts_from_json(answer: JsonObject) -> SwarmMachineFacts:
         swarm_id=short_text("swarm_id"),
         has_autolock=answer["has_autolock"] is True,
         services=int(answer["services"]),
-        nodes=tuple(map(swarm_node, answer["nodes"])),
+        nodes=tuple(map(parse_swarm_node, answer["nodes"])),
     )

@@ -10,23 +10,23 @@ from nodeagent import paths
 from nodeagent.converge.changes import DisableUnit
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError, RefusedError, Secret
-from nodeagent.features.drain.drain_client import Drainer, Say
+from nodeagent.features.drain.drain_client import DrainClient, ReportProgress
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.node import node_spec
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 SWARM_LEADER_TIMEOUT_S = 90.0  # for the Swarm's managers to elect a leader
 CONSUL_LEADER_TIMEOUT_S = 20.0  # for Consul's servers to elect a leader
 POLL_S = 0.5
 
 
-def adoption_of(spec: Spec, host: Host) -> Adoption:
+def adoption_record(spec: Spec, host: Host) -> Adoption:
     """Return this machine's adoption record; raises RefusedError if it does not fit the spec."""
     info = host.engine.info()
     if info is None or info.swarm.state != "active":
@@ -42,12 +42,12 @@ def adoption_of(spec: Spec, host: Host) -> Adoption:
         return existing
     if host.files.exists(paths.SWARM_MODE):
         raise RefusedError("this machine is a node already, and its Swarm is the cluster's")
-    address = address_of(node_spec.with_address(spec, host), host)
+    address = node_address(node_spec.with_address(spec, host), host)
     offset = (spec.consul.port_offset or 0) - paths.CONSUL_OFFSET
     ports = {"127.0.0.1": paths.CONSUL_HTTP_PORT, address: paths.CONSUL_GOSSIP_PORT}
     endpoints = [f"{ip}:{port + offset}" for ip, port in ports.items()]
     is_our_consul_running = host.systemd.unit(paths.CONSUL_UNIT).is_active
-    if not is_our_consul_running and any(map(host.network.reaches, endpoints)):
+    if not is_our_consul_running and any(map(host.network.can_connect, endpoints)):
         raise RefusedError("Consul's ports are taken: give all nodes `consul: {port_offset: 1000}`")
     return Adoption(info.swarm.node_id, address)
 
@@ -85,7 +85,7 @@ class Autolock:
                     self.host.engine.swarm_unlock(self.key)
 
 
-def can_be_drained(drainer: Drainer) -> bool:
+def can_be_drained(drainer: DrainClient) -> bool:
     """Whether a cluster remains that can drain this node; waits for an election in Consul."""
     host = drainer.host
     if not host.systemd.unit(paths.AGENT_UNIT).is_active:
@@ -93,12 +93,14 @@ def can_be_drained(drainer: Drainer) -> bool:
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=CONSUL_LEADER_TIMEOUT_S):
         with contextlib.suppress(HostError):
             if host.consul.leader():
-                drainer.request()  # a leader that has just gone may still be named
-                return drainer.has_able_server()
+                drainer.current_request()  # a leader that has just gone may still be named
+                return drainer.is_drain_supported()
     return False
 
 
-def switch(drainer: Drainer, converge: Callable[[], Cycle], say: Say, *, is_as_found: bool) -> None:
+def switch_options(
+    drainer: DrainClient, converge: Callable[[], Cycle], say: ReportProgress, *, is_as_found: bool
+) -> None:
     """Drain this node, and switch it to its spec's options, or back to how it was found.
 
     `converge` runs its steps until they are done. Raises RefusedError if the node cannot be drained
@@ -117,27 +119,29 @@ def switch(drainer: Drainer, converge: Callable[[], Cycle], say: Say, *, is_as_f
     if not cycle.is_ready:
         raise RefusedError(cycle.message)
     if _has_options_drain_request(drainer):
-        drainer.take_back()
-        drainer.wait_until_back()
+        drainer.cancel_request()
+        drainer.wait_until_undrained()
 
 
-def _has_options_drain_request(drainer: Drainer) -> bool:
+def _has_options_drain_request(drainer: DrainClient) -> bool:
     """Whether this node has a drain request that `switch_options` made."""
     with contextlib.suppress(HostError):
-        request = drainer.request()
-        return request is not None and request.why == drain_records.OPTIONS
+        request = drainer.current_request()
+        return request is not None and request.reason == drain_records.OPTIONS
     return False
 
 
-def _drain(drainer: Drainer, say: Say) -> None:
+def _drain(drainer: DrainClient, say: ReportProgress) -> None:
     """Return once no task is left on this node. A drain that the owner requested is kept."""
-    request = drainer.request()
-    if request is None or request.why != drain_records.ASKED:
-        request = drainer.ask(drain_records.OPTIONS, drain_records.MOVE_S, is_forced=False)
-    answer = drainer.follow(request, say)
+    request = drainer.current_request()
+    if request is None or request.reason != drain_records.MANUAL:
+        request = drainer.request_drain(
+            drain_records.OPTIONS, drain_records.MOVE_TIMEOUT_S, is_forced=False
+        )
+    answer = drainer.wait_for_drain(request, say)
     if answer.state != "done":
-        if request.why == drain_records.OPTIONS:
-            drainer.take_back()
+        if request.reason == drain_records.OPTIONS:
+            drainer.cancel_request()
         raise RefusedError(f"{answer.message}; correct that, or first: nodeagent drain --force")
 
 
@@ -145,6 +149,6 @@ def release(spec: Spec, host: Host) -> None:
     """Stop the agent, and have the servers forget this node but leave its Engine in the Swarm."""
     if host.systemd.unit(paths.AGENT_UNIT).exists:
         DisableUnit(paths.AGENT_UNIT).apply(host)
-    key = Keys(spec.key_prefix).leaving(host.network.hostname())
+    key = KvKeys(spec.key_prefix).leaving(host.network.hostname())
     with contextlib.suppress(HostError):  # the servers may have been removed first
         host.consul.transact(Op("set", key, "released -"))

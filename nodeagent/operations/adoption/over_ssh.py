@@ -14,7 +14,7 @@ from pathlib import Path
 import yaml
 
 from nodeagent import paths
-from nodeagent.errors import HostError, NotReached, RefusedError
+from nodeagent.errors import HostError, LoginError, RefusedError
 from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.adoption import inspect_machine
 from nodeagent.operations.adoption.assess_swarm import CONSUL_PORTS, AdoptionCandidate, SwarmSurvey
@@ -78,16 +78,16 @@ class Adopter:
         members.sort(key=lambda member: (not member.is_server, member.name))
         return SwarmSurvey(manager, members, left_out)
 
-    def _inspect(self, target: Target) -> SwarmMachineFacts | NotReached:
+    def _inspect(self, target: Target) -> SwarmMachineFacts | LoginError:
         # The address may come from a manager, which can report anything.
         if not machine_list.LOGIN.fullmatch(target.ssh):
-            return NotReached("log in to", target.name, "it has no address")
+            return LoginError("log in to", target.name, "it has no address")
         try:
             files = (str(paths.CLOUD_INIT_SCRIPT), str(paths.ADOPTED))
             return inspect_machine.parse_facts(
                 target.ssh, self.ssh.ask(target, inspect_machine.INSPECT_SCRIPT, *files)
             )
-        except NotReached as error:
+        except LoginError as error:
             return error
 
     # -- adoption
@@ -215,14 +215,14 @@ rmdir {paths.STATE} 2>/dev/null || :
 
 
 def _find_manager(
-    given_targets: Sequence[Target], answers: Sequence[SwarmMachineFacts | NotReached]
+    given_targets: Sequence[Target], answers: Sequence[SwarmMachineFacts | LoginError]
 ) -> SwarmMachineFacts:
     """Return a manager that has a leader; raises NotReached or RefusedError without one."""
     for answer in answers:
         if isinstance(answer, SwarmMachineFacts) and answer.nodes:
             return answer
     for target, answer in zip(given_targets, answers, strict=True):
-        if isinstance(answer, NotReached):
+        if isinstance(answer, LoginError):
             raise answer
         if answer.state == "locked":
             raise RefusedError(f"the Swarm is locked on {target.name}: docker swarm unlock")
@@ -260,7 +260,7 @@ def _files_to_install(
     record = Adoption(member.swarm_node.id, address).dump()
     files = [StagedFile(str(paths.ADOPTED), 0o600, record)]
     for file in staged:
-        is_spec = file.path == str(cloud_config.STAGE / "node.yaml")
+        is_spec = file.path == str(cloud_config.STAGING_DIRECTORY / "node.yaml")
         if is_spec and not _is_address_unambiguous(survey, member):
             node: Mapping[str, object] = {**yaml.safe_load(file.text), "address": address}
             files.append(replace(file, text=yaml.safe_dump(node, sort_keys=False)))

@@ -23,7 +23,7 @@ from nodeagent.converge.changes import (
 )
 from nodeagent.converge.cluster_changes import (
     ChangeSwarmNode,
-    Deregister,
+    DeregisterService,
     LeaveConsul,
     UpdateRecord,
 )
@@ -57,7 +57,7 @@ class LeavingRecord:
 
 def read_leaving_record(spec: NodeSpec, state: DepartureState) -> LeavingRecord:
     """Read this node's record; one about an earlier Swarm id of this Engine counts as empty."""
-    keys = kv_keys.Keys(spec.key_prefix)
+    keys = kv_keys.KvKeys(spec.key_prefix)
     key = keys.leaving(state.node)
     entry = state.entry(key)
     phase, _, recorded_id = entry.value.partition(" ")
@@ -199,7 +199,7 @@ def start_consul(state: DepartureState, hint: str = "") -> Plan | None:
 def deregister_services(state: DepartureState) -> Plan | None:
     if not state.services:
         return None
-    changes = [Deregister(service) for service in state.services]
+    changes = [DeregisterService(service) for service in state.services]
     return change(*changes)
 
 
@@ -225,14 +225,14 @@ def _leave_and_remove_container(state: DepartureState) -> Plan:
 
 def _leave_and_disable_unit(state: DepartureState) -> Plan:
     changes: list[Change] = [
-        WriteFile(paths.CONSUL_MAY_END, NO_RESTART_DROP_IN, 0o644),
+        WriteFile(paths.CONSUL_NO_RESTART_DROP_IN, NO_RESTART_DROP_IN, 0o644),
         DaemonReload(),
     ]
     if state.consul_answers:
         changes.append(LeaveConsul())
     changes += [
         DisableUnit(paths.CONSUL_UNIT),
-        RemoveFile(paths.CONSUL_MAY_END),
+        RemoveFile(paths.CONSUL_NO_RESTART_DROP_IN),
         DaemonReload(),
     ]
     return change(*changes)

@@ -19,7 +19,7 @@ from nodeagent import paths
 from nodeagent.converge.cluster_changes import CLUSTER_LABEL
 from nodeagent.converge.plan import AnyStep
 from nodeagent.errors import HostError, SpecError
-from nodeagent.features.drain.drain_client import Drainer
+from nodeagent.features.drain.drain_client import DrainClient
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.secrets import ServerSecrets, load
@@ -41,7 +41,7 @@ CLUSTER_FILES = (
 )
 
 # What the System Engine runs for a cluster.
-_CONTAINERS = (consul_config.CONTAINER, membership.JOIN, membership.MANAGER)
+_CONTAINERS = (consul_config.CONTAINER, membership.JOIN_CONTAINER, membership.MANAGER_CONTAINER)
 
 _NO_UNIT = Unit("not-found", "inactive")
 
@@ -211,7 +211,7 @@ def _with_swarm_nodes(host: Host, state: DepartureState) -> DepartureState:
     if state.swarm is None or not state.swarm.is_manager:
         return state
     try:
-        tasks = host.engine.swarm_tasks(state.swarm.node_id)
+        tasks = host.engine.swarm_active_task_count(state.swarm.node_id)
         nodes = host.engine.swarm_nodes()
     except HostError:
         return state  # the managers have no quorum, or this one is just being demoted
@@ -248,10 +248,10 @@ def _with_consul(spec: NodeSpec, host: Host, state: DepartureState) -> Departure
 
 
 def _with_tasks(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
-    drainer = Drainer(spec, host, state.node)
-    if state.entries is None or not state.agent.is_active or not drainer.has_able_server():
+    drainer = DrainClient(spec, host, state.node)
+    if state.entries is None or not state.agent.is_active or not drainer.is_drain_supported():
         return state
-    return replace(state, has_tasks=host.engine.has_tasks(), machine=drainer.machine())
+    return replace(state, has_tasks=host.engine.has_tasks(), machine=drainer.machine_id())
 
 
 def _with_consul_servers(host: Host, state: DepartureState) -> DepartureState:
@@ -278,7 +278,7 @@ def as_native_spec(spec: NodeSpec) -> NodeSpec:
 
 def _is_clusters_swarm(spec: NodeSpec, host: Host, state: DepartureState, swarm: SwarmInfo) -> bool:
     """Whether this Engine's Swarm is the cluster's, and not one of the machine's owner."""
-    keys = swarm_record.Keys.of(spec)
+    keys = swarm_record.SwarmKeys.from_spec(spec)
     record = state.entry(keys.worker_entry)
     if swarm.cluster_id in record.value:  # also if a join never finished, and there is no id yet
         return True

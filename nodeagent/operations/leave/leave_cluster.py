@@ -32,8 +32,8 @@ from nodeagent.operations.leave import departure, role_change
 from nodeagent.operations.leave.departure_state import CLUSTER_FILES, DepartureState, observe
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
-from nodeagent.steps.records.drain_records import LEAVE, Answer, Request
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.drain_records import LEAVE, DrainRequest, DrainStatus
+from nodeagent.steps.records.kv_keys import KvKeys
 
 _LEAVE_ANYWAY = "nodeagent leave --without-quorum"
 _LEAVE_SWARM = LeaveSwarm("this node leaves its cluster")
@@ -79,17 +79,19 @@ def _move_tasks(spec: NodeSpec, state: DepartureState, attempt: str) -> Plan | N
     """Have the servers move this node's tasks to others while it is still a regular member."""
     if not state.machine:
         return None
-    keys = Keys(spec.key_prefix)
-    request_entry = state.entry(keys.drain(state.node))
-    request = Request(attempt, LEAVE, state.machine)
-    if Request.parse(request_entry.value) != request:
+    keys = KvKeys(spec.key_prefix)
+    request_entry = state.entry(keys.drain_request(state.node))
+    request = DrainRequest(attempt, LEAVE, state.machine)
+    if DrainRequest.parse(request_entry.value) != request:
         if not state.has_tasks:
             return None
         reason = "ask the servers to start this node's tasks on others"
         return change(
-            UpdateRecord(keys.drain(state.node), request.dump(), request_entry.index, reason)
+            UpdateRecord(
+                keys.drain_request(state.node), request.dump(), request_entry.index, reason
+            )
         )
-    answer = Answer.parse(state.entry(keys.drained(state.node)).value)
+    answer = DrainStatus.parse(state.entry(keys.drain_status(state.node)).value)
     if answer is None or answer.id != attempt:
         return wait("a server to move this node's tasks")
     if answer.state == "stopped":
@@ -214,7 +216,7 @@ def _forget_cluster(state: DepartureState) -> Plan:
 ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.diff)
 
 
-def leave(*, without_quorum: bool, attempt: str = "1") -> AnyStep:
+def leave_step(*, without_quorum: bool, attempt: str = "1") -> AnyStep:
     """Return the one step of `nodeagent leave`."""
     leave_cluster = functools.partial(diff, without_quorum=without_quorum, attempt=attempt)
     return Step("leave", requires=(), observe=observe, diff=leave_cluster)

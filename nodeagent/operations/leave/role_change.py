@@ -63,7 +63,7 @@ def _leave_old_name(spec: NodeSpec, state: DepartureState) -> Plan | None:
     """Record that the node with the old name has left, so that the servers remove it."""
     if state.entries is None:
         return None
-    keys = kv_keys.Keys(spec.key_prefix)
+    keys = kv_keys.KvKeys(spec.key_prefix)
     key = keys.leaving(state.node)
     entry = state.entry(key)
     if entry.value.startswith("left "):
@@ -113,7 +113,7 @@ def _become_worker(spec: NodeSpec, state: DepartureState) -> Plan:
 
 
 def _give_up_server_name(spec: NodeSpec, state: DepartureState) -> Plan | None:
-    keys = kv_keys.Keys(spec.key_prefix)
+    keys = kv_keys.KvKeys(spec.key_prefix)
     server_keys = (keys.server(state.node), keys.release(state.node))
     present_keys = tuple(key for key in server_keys if key in (state.entries or {}))
     if not present_keys:

@@ -22,17 +22,17 @@ import yaml
 
 from nodeagent import paths
 from nodeagent.errors import (
-    AnotherKey,
     HostError,
-    NotReached,
+    HostKeyMismatch,
+    LoginError,
     RefusedError,
     Secret,
     UsageError,
 )
-from nodeagent.features.backups.restore_source import Source
+from nodeagent.features.backups.restore_source import RestoreSource
 from nodeagent.features.ports import step as ports
 from nodeagent.machine import polling
-from nodeagent.machine.protocols import Clock, Files, Pki, Shell, Web
+from nodeagent.machine.protocols import Clock, Files, Pki, RemoteShell, Web
 from nodeagent.operations.provision import (
     baked_settings,
     cloud_config,
@@ -47,7 +47,7 @@ from nodeagent.operations.provision.cluster_yaml import ClusterYaml
 from nodeagent.operations.provision.machine_addresses import check_owners_address, with_own_address
 from nodeagent.operations.provision.machine_list import FactsByName, MachineFacts, Target
 from nodeagent.spec import spec
-from nodeagent.spec.spec import NEW_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
+from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 
 READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
 LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
@@ -80,7 +80,7 @@ class BootstrapRequest:
     targets: tuple[Target, ...]
     program: Path  # the file of a release
     may_be_open: bool = False  # --open: the cluster's ports may be reachable without a firewall
-    source: Source | None = None  # the backup to restore the cluster from
+    source: RestoreSource | None = None  # the backup to restore the cluster from
 
     @property
     def directory(self) -> Path:
@@ -96,7 +96,7 @@ class BootstrapRequest:
 class Bootstrap:
     """Turns machines into nodes; `say` prints a line of progress."""
 
-    shell: Shell
+    shell: RemoteShell
     files: Files
     web: Web
     pki: Pki
@@ -186,11 +186,11 @@ class Bootstrap:
             file = request.directory / f"{role}.yaml"
             user_data[file] = self._fetch_user_data(request.servers[0], role)
         cluster_files.replace_user_data(user_data, self.files)
-        self.say(f"ports: {ports.message(self._spec_in_user_data(file).ports)}")
+        self.say(f"ports: {ports.describe_access(self._spec_in_user_data(file).ports)}")
         return list(user_data)
 
     def _spec_in_user_data(self, user_data: Path) -> Spec:
-        node_yaml = cloud_config.files_of(self.files.read(user_data) or "")[0].text
+        node_yaml = cloud_config.parse_files(self.files.read(user_data) or "")[0].text
         return spec.parse(node_yaml, str(user_data), Spec)
 
     def in_parallel(self, action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
@@ -207,17 +207,17 @@ class Bootstrap:
         remove the old keys.
         """
         facts: dict[str, MachineFacts] = {}
-        key_errors: list[AnotherKey] = []
+        key_errors: list[HostKeyMismatch] = []
 
         def inspect_one(target: Target) -> None:
             try:
                 facts[target.name] = self._inspect(target)
-            except AnotherKey as error:
+            except HostKeyMismatch as error:
                 key_errors.append(error)
 
         self.in_parallel(inspect_one, targets)
         if key_errors:
-            raise AnotherKey(
+            raise HostKeyMismatch(
                 ", ".join(key_error.target for key_error in key_errors),
                 ", ".join(key_error.keys for key_error in key_errors),
                 " && ".join(key_error.commands for key_error in key_errors),
@@ -226,12 +226,12 @@ class Bootstrap:
 
     def _inspect(self, target: Target) -> MachineFacts:
         """Return one machine's facts, waiting for it to boot; raises NotReached on a timeout."""
-        errors: list[NotReached] = []
+        errors: list[LoginError] = []
         for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
             try:
                 output = self.ask(target, machine_list.INSPECT_SCRIPT)
                 return machine_list.parse_facts(target.name, output)
-            except NotReached as error:
+            except LoginError as error:
                 errors.append(error)
             # ssh's "Permission denied": a new machine may answer before it has its owner's key.
             if "denied" in errors[-1].cause and waited_s > LOGIN_TIMEOUT_S:
@@ -242,7 +242,7 @@ class Bootstrap:
 
     def ask(self, target: Target, script: str, *arguments: str) -> str:
         """Run a Python script on the machine and return its output; report a new host key."""
-        was_known = self.shell.known_key(target.ssh) != ""
+        was_known = self.shell.known_host_key(target.ssh) != ""
         try:
             return self.shell.run(
                 target.ssh,
@@ -252,7 +252,7 @@ class Bootstrap:
                 timeout_s=COMMAND_TIMEOUT_S,
             )
         finally:
-            key = "" if was_known else self.shell.known_key(target.ssh)
+            key = "" if was_known else self.shell.known_host_key(target.ssh)
             if key:
                 self.say(f"{target.name}: first contact, trusted by its key {key}")
 
@@ -437,7 +437,7 @@ class Bootstrap:
                     f"{left_s:.0f}",
                     timeout_s=left_s + COMMAND_TIMEOUT_S,
                 )
-            except NotReached as error:  # it may be rebooting for the kernel's options
+            except LoginError as error:  # it may be rebooting for the kernel's options
                 failure: HostError = error
             except HostError as error:
                 failure = error
@@ -468,12 +468,14 @@ class Bootstrap:
 def _parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
     """Return the files in a server's user-data; raises HostError where it sent something else."""
     try:
-        return cloud_config.files_of(user_data)
+        return cloud_config.parse_files(user_data)
     except (yaml.YAMLError, LookupError, TypeError, ValueError, RecursionError) as error:
         raise HostError("read the user-data of", server.name, "it has sent none") from error
 
 
-def _check_servers_are_new(source: Source, servers: Sequence[Target], facts: FactsByName) -> None:
+def _check_servers_are_new(
+    source: RestoreSource, servers: Sequence[Target], facts: FactsByName
+) -> None:
     """Refuse servers that are already nodes, unless an earlier call with this backup made them."""
     for server in servers:
         if source.sha256 not in facts[server.name].spec:
@@ -502,7 +504,7 @@ def _new_cluster(name: str, targets: Sequence[Target], facts: FactsByName) -> Cl
         servers=len(servers),
         address=machine_addresses.common_address(targets, facts),
         join=servers,
-        consul=Consul(image=NEW_IMAGE),
+        consul=Consul(image=NEW_CONSUL_IMAGE),
     )
 
 
@@ -516,7 +518,7 @@ def _baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, 
     return images
 
 
-def _settings_from_backup(source: Source, defaults: Mapping[str, Any]) -> dict[str, Any]:
+def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Return the cluster file in a backup, with `servers`, `address` and `join` from `defaults`."""
     saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
     for key in ("role", "restore"):

@@ -26,8 +26,8 @@ from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
-LIMIT_BYTES = 64 * 1024
-STAGE = PurePosixPath("/opt/nodeagent/user-data")  # where new machines have the files
+MAX_BYTES = 64 * 1024
+STAGING_DIRECTORY = PurePosixPath("/opt/nodeagent/user-data")  # where new machines have the files
 ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
 GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
 HEADER = f"""\
@@ -40,8 +40,8 @@ HEADER = f"""\
 # would leave them empty.
 SCRIPT = f"""\
 #!/bin/sh
-sync "$0" {STAGE}/*
-exec python3 {STAGE}/bootstrap.py {STAGE}/bootstrap.json
+sync "$0" {STAGING_DIRECTORY}/*
+exec python3 {STAGING_DIRECTORY}/bootstrap.py {STAGING_DIRECTORY}/bootstrap.json
 """
 # Inserted before the script's last line if the servers' ports are closed. It exits with the script.
 KNOCK_SCRIPT = """\
@@ -106,7 +106,7 @@ def staged_files(
     spec.parse(node_yaml, f"node.yaml of a {role}", Spec)
     staged = [_staged_file("node.yaml", node_yaml)]
     config = {  # bootstrap.json
-        "spec": str(STAGE / "node.yaml"),
+        "spec": str(STAGING_DIRECTORY / "node.yaml"),
         "script": str(paths.CLOUD_INIT_SCRIPT),
         "engine": ENGINE_PACKAGE,
     }
@@ -116,7 +116,7 @@ def staged_files(
         config["nft"] = "nftables"  # the package, for a machine that has no such program
     if secrets_json is not None:
         staged.append(_staged_file("secrets.json", secrets_json.reveal()))
-        config["secrets"] = str(STAGE / "secrets.json")
+        config["secrets"] = str(STAGING_DIRECTORY / "secrets.json")
     agent = cluster.agent
     for name, value in dataclasses.asdict(agent).items():
         if value:
@@ -147,16 +147,16 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     pki = LocalPki()
     node_secrets = secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
     knock = KNOCK_SCRIPT.format(
-        stage=STAGE,
+        stage=STAGING_DIRECTORY,
         port=paths.FILES_PORT,
         servers=" ".join(spec.server_names(cluster.join)),
-        key=secrets.keys(node_secrets, pki).gossip[0].reveal(),
+        key=secrets.derive_keys(node_secrets, pki).gossip[0].reveal(),
     )
     return SCRIPT.replace("exec python3", f"{knock}exec python3")
 
 
 def _staged_file(name: str, text: str, mode: int = 0o600) -> StagedFile:
-    return StagedFile(str(STAGE / name), mode, text)
+    return StagedFile(str(STAGING_DIRECTORY / name), mode, text)
 
 
 def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
@@ -173,9 +173,9 @@ def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
     body = yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
     user_data = HEADER.format(role=role, cluster=cluster.cluster) + body
     size = len(user_data.encode())
-    if size > LIMIT_BYTES:
+    if size > MAX_BYTES:
         raise UsageError(
-            f"the user-data is {size} bytes and providers take {LIMIT_BYTES} at most; make "
+            f"the user-data is {size} bytes and providers take {MAX_BYTES} at most; make "
             "the cluster file shorter: a DNS name in `join` stands for any number of addresses"
         )
     return user_data
@@ -194,7 +194,7 @@ def _spec_for_role(cluster: Cluster, role: Role) -> Spec:
 
 
 @functools.lru_cache(maxsize=2)  # `bootstrap` checks the text of each role, and then reads it
-def files_of(user_data: str) -> tuple[StagedFile, ...]:
+def parse_files(user_data: str) -> tuple[StagedFile, ...]:
     """Return the files in user-data that `render` has generated."""
     document = yaml.safe_load(user_data)
     files = []

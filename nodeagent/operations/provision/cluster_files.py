@@ -79,8 +79,8 @@ def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
     for directory, role in itertools.product(directories, get_args(Role)):
         path = directory / f"{role}.yaml"
         try:
-            for file in cloud_config.files_of(files.read(path) or ""):
-                if file.path == str(cloud_config.STAGE / "node.yaml"):
+            for file in cloud_config.parse_files(files.read(path) or ""):
+                if file.path == str(cloud_config.STAGING_DIRECTORY / "node.yaml"):
                     yield spec.parse(file.text, str(path), Spec)
         except (HostError, SpecError, yaml.YAMLError, KeyError, TypeError, ValueError):
             continue

@@ -46,7 +46,7 @@ class ClusterYaml:
 
     def parse(self, defaults: Mapping[str, Any]) -> Cluster:
         """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
-        image = defaults.get("consul", {}).get("image", spec.NEW_IMAGE)
+        image = defaults.get("consul", {}).get("image", spec.NEW_CONSUL_IMAGE)
         return spec.parse(self._text_with_defaults(defaults), str(self.path), Cluster, image)
 
     def _text_with_defaults(self, defaults: Mapping[str, Any]) -> str:

@@ -10,7 +10,7 @@ from nodeagent import paths
 from nodeagent.errors import RefusedError
 from nodeagent.features.ports import step as ports
 from nodeagent.features.ports.cluster_ports import IPV4
-from nodeagent.machine.protocols import Shell
+from nodeagent.machine.protocols import RemoteShell
 from nodeagent.operations.provision.machine_list import FactsByName, MachineFacts, Target
 from nodeagent.spec.address import is_public
 from nodeagent.spec.spec import Cluster, server_names
@@ -33,7 +33,7 @@ def _can_close(cluster: Cluster) -> bool:
 
 
 def check_firewall(
-    shell: Shell,
+    shell: RemoteShell,
     cluster: Cluster,
     targets: Sequence[Target],
     facts: FactsByName,
@@ -74,14 +74,14 @@ def _outside_addresses(target: Target, facts: MachineFacts) -> list[str]:
 
 
 def _reachable_names(
-    shell: Shell,
+    shell: RemoteShell,
     targets: Sequence[Target],
     addresses: Callable[[Target], list[str]] = lambda target: [target.ssh],
 ) -> str:
     """Return the names of the machines whose probed port answers at one of their addresses."""
 
     def is_reached(target: Target) -> bool:
-        return any(shell.is_open(address, PROBED_PORT) for address in addresses(target))
+        return any(shell.is_port_reachable(address, PROBED_PORT) for address in addresses(target))
 
     with ThreadPoolExecutor(MAX_PARALLEL_PROBES) as pool:
         answers = zip(targets, pool.map(is_reached, targets), strict=True)
@@ -89,7 +89,7 @@ def _reachable_names(
 
 
 def report(
-    shell: Shell, cluster: Cluster, targets: Sequence[Target], new_addresses: Sequence[str]
+    shell: RemoteShell, cluster: Cluster, targets: Sequence[Target], new_addresses: Sequence[str]
 ) -> Iterator[str]:
     """Yield the lines about open ports and unencrypted traffic, once all nodes are ready.
 
@@ -100,7 +100,7 @@ def report(
         if reached:
             yield f"ports: {reached} can still be reached from here on port {PROBED_PORT}"
         else:
-            yield f"ports: {ports.CLOSED}"
+            yield f"ports: {ports.CLOSED_MESSAGE}"
     addresses = [*cluster.join, *new_addresses]
     if any(map(is_public, filter(IPV4.fullmatch, addresses))):
         consul = "" if cluster.is_secured else "Consul's traffic, "

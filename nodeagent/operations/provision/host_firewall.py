@@ -22,7 +22,7 @@ from nodeagent.converge.changes import Change, WriteFile
 from nodeagent.errors import HostError, SpecError
 from nodeagent.features.ports import cluster_ports
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import Interfaces, address_of, private_range, subnet_containing
+from nodeagent.spec.address import Interfaces, node_address, private_range, subnet_containing
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.node import dns, node_spec
 
@@ -74,7 +74,7 @@ def changes_to_open(node: Spec, host: Host) -> list[Change]:
     try:
         resolved_spec = node_spec.with_address(node, host)
         interfaces = host.network.interfaces()
-        address = address_of(resolved_spec, host)
+        address = node_address(resolved_spec, host)
     except (HostError, SpecError):
         return []
     rules = _ufw_rules(node, _cluster_networks(node, address, interfaces))
@@ -116,7 +116,7 @@ def _ufw_rules(node: Spec, networks: list[IPv4Network]) -> list[str]:
             f"allow proto esp from {network}",  # overlay networks with --opt encrypted
         ]
     if node.ports.is_cluster_closed:  # a later node can be anywhere; nftables admits only nodes
-        for protocol, ports in cluster_ports.numbers(node).items():
+        for protocol, ports in cluster_ports.closed_ports(node).items():
             listed = ",".join(map(str, ports))
             rules.append(f"allow proto {protocol} from 0.0.0.0/0 to any port {listed}")
         rules.append("allow proto esp from 0.0.0.0/0")

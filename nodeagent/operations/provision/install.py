@@ -57,7 +57,7 @@ BOOT_UNIT_LINKS = {
 
 
 @dataclass(frozen=True)
-class Program:
+class ProgramLocation:
     """Where the running nodeagent is, and where the installed one is to run from."""
 
     python: str  # the interpreter's path
@@ -98,7 +98,7 @@ class Program:
         return needed
 
 
-def running_program() -> Program:
+def running_program() -> ProgramLocation:
     """Return the program that is running now.
 
     It is a release's file (which shiv unpacks at its first start), a release that was installed, or
@@ -109,7 +109,7 @@ def running_program() -> Program:
     is_from_file = "_bootstrap" in sys.modules  # shiv's own module, in every run of its file
     is_installed = source.is_relative_to(LIBRARY)
     if not is_from_file and not is_installed:
-        return Program(sys.executable, source, target=source, is_self_contained=False)
+        return ProgramLocation(sys.executable, source, target=source, is_self_contained=False)
     python = sys.executable
     if sys.prefix != sys.base_prefix:  # a release does not need the virtual environment around it
         python = os.path.realpath(python)
@@ -122,7 +122,7 @@ def running_program() -> Program:
     file = None
     if is_from_file:
         file = Path(sys.argv[0]).resolve()
-    return Program(python, source, target, is_self_contained=True, file=file)
+    return ProgramLocation(python, source, target, is_self_contained=True, file=file)
 
 
 def install(
@@ -131,7 +131,7 @@ def install(
     secrets_source: Path | None = None,
     *,
     start: bool = True,
-    program: Program | None = None,
+    program: ProgramLocation | None = None,
 ) -> tuple[Change, ...]:
     """Apply the remaining changes, and return them.
 
@@ -170,7 +170,7 @@ def install(
     return tuple(changes)
 
 
-def _apply_and_compile(changes: Sequence[Change], host: Host, program: Program) -> None:
+def _apply_and_compile(changes: Sequence[Change], host: Host, program: ProgramLocation) -> None:
     """Apply the changes, and compile a release's modules."""
     is_first_start = StartAgent() in changes and not host.files.exists(paths.LAUNCHER)
     is_rest_deferred = program.is_self_contained and is_first_start
@@ -188,9 +188,9 @@ def _apply_and_compile(changes: Sequence[Change], host: Host, program: Program) 
 def _refuse_older_program(identity_record: str | None) -> None:
     """Raise RefusedError when a newer nodeagent has written this node's state."""
     try:
-        identity.Record.parse(identity_record or "")
+        identity.IdentityRecord.parse(identity_record or "")
     except identity.NewerStateError as error:
-        raise RefusedError(f"{error}: {identity.INSTALL_NEWER}") from error
+        raise RefusedError(f"{error}: {identity.FIX_FOR_NEWER_STATE}") from error
     except (ValueError, TypeError, KeyError):
         pass  # there is none yet, or the agent says what is wrong with it
 
@@ -263,7 +263,7 @@ def plan(
     desired_secrets: Secret | None,
     *,
     start: bool,
-    program: Program,
+    program: ProgramLocation,
 ) -> tuple[Change, ...]:
     """Return the changes that are left to make, in their order.
 
@@ -319,13 +319,13 @@ def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
     if is_new and host.files.read(paths.CONSUL_OFFSET_FILE) != offset:
         file = paths.CONSUL_OFFSET_FILE
         yield WriteFile(file, offset, 0o644) if offset else RemoveFile(file)
-    drop_ins = [metadata_access.due_write(node, metadata_access.observe(host))]
+    drop_ins = [metadata_access.drop_in_change(node, metadata_access.observe(host))]
     with contextlib.suppress(HostError):  # the agent says what is wrong with the Engine's program
-        drop_ins.append(consul_runtime.missing_drop_in(node, host))
+        drop_ins.append(consul_runtime.drop_in_change(node, host))
     yield from filter(None, drop_ins)
 
 
-def repair_changes(host: Host, program: Program | None = None) -> tuple[Change, ...]:
+def repair_changes(host: Host, program: ProgramLocation | None = None) -> tuple[Change, ...]:
     """Return the changes that restore installed files which somebody has since changed.
 
     There are none if the running program is not the installed one, whose files it cannot know.
@@ -346,7 +346,7 @@ def _is_agent_active(host: Host) -> bool:
     return agent.is_active
 
 
-def _program_files(host: Host, program: Program) -> Iterator[Change]:
+def _program_files(host: Host, program: ProgramLocation) -> Iterator[Change]:
     """Yield the changes that install the program, its launcher, and the link in the PATH.
 
     The previous release is kept along with the new one, because its processes may still be running.
@@ -477,4 +477,4 @@ class StartAgent:
         return f"start {paths.AGENT_UNIT}, or restart it if it runs"
 
     def apply(self, host: Host) -> None:
-        host.systemd.start_soon(paths.AGENT_UNIT)
+        host.systemd.restart_no_block(paths.AGENT_UNIT)

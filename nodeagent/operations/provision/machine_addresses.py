@@ -19,7 +19,7 @@ from nodeagent.spec import value_types
 from nodeagent.spec.address import (
     address_for_any_subnet,
     find_address,
-    interface_of,
+    interface_with_address,
     is_public,
     subnet_containing,
 )
@@ -71,7 +71,7 @@ def common_address(targets: Sequence[Target], facts: FactsByName) -> str:
     wider = address_for_any_subnet(first.address)
     # The next machine from a provider is hardly ever in the public subnet of the first.
     networks = [wider, *subnets] if is_public(first.address) else [*subnets, wider]
-    candidates = [*networks, interface_of(first.address, interfaces)]
+    candidates = [*networks, interface_with_address(first.address, interfaces)]
     if resolve(value_types.METADATA_PRIVATE, facts[first.name]) == first.address:
         candidates.insert(0, value_types.METADATA_PRIVATE)
 

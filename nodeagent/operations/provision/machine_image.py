@@ -16,7 +16,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from nodeagent import paths
-from nodeagent.agent.cloned_disk import BESIDE
+from nodeagent.agent.cloned_disk import QUARANTINE_DIRECTORY_NAME
 from nodeagent.converge.changes import DaemonReload, RemoveTree, StopUnit, WriteFile
 from nodeagent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.converge.plan import AnyStep, Plan, Step, done
@@ -25,7 +25,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.operations import reset
 from nodeagent.operations.provision import baked_settings
-from nodeagent.operations.provision.cloud_config import STAGE
+from nodeagent.operations.provision.cloud_config import STAGING_DIRECTORY
 from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_runtime
@@ -66,7 +66,9 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     """
     shared = {field.name: getattr(cluster, field.name) for field in fields(Cluster)}
     written = Spec(**shared, role="worker")  # a spec needs a role, and a cluster file has none
-    resolved = NodeSpec(consul_runtime.choose(written, host))  # an image has no address of its own
+    resolved = NodeSpec(
+        consul_runtime.resolve_runtime(written, host)
+    )  # an image has no address of its own
     swarm_mode = mode.decide(resolved, host)
     steps: tuple[AnyStep, ...] = _BAKE_STEPS
     if swarm_mode.is_classic:
@@ -88,7 +90,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
         raise HostError("bake", "this machine", cycle.message)
     if node.consul.runtime != "unit":  # else clones give the archive to further machines
         apply(RemoveTree(paths.IMAGES), host)  # the archives have been loaded or unpacked
-    drop_in = consul_runtime.missing_drop_in(node, host)
+    drop_in = consul_runtime.drop_in_change(node, host)
     if drop_in is not None:
         apply(drop_in, host)
         apply(DaemonReload(), host)
@@ -108,12 +110,12 @@ def _any_address(host: Host) -> str:
 
 def _diff_consul_program(spec: NodeSpec, state: ConsulState) -> Plan:
     # Load the image into the System Engine only if Consul is going to run there.
-    unfinished = consul.program(spec, replace(state, stays=True))
+    unfinished = consul.install_image_or_binary(spec, replace(state, stays_in_system_engine=True))
     return unfinished or done("Consul can be started")
 
 
 def _diff_classic_swarm_image(spec: NodeSpec, state: membership.MembershipState) -> Plan:
-    unfinished = membership.containers_run(spec, state, ())
+    unfinished = membership.ensure_containers(spec, state, ())
     return unfinished or done("a classic Swarm can be started")
 
 
@@ -124,7 +126,7 @@ _BAKE_STEPS = (
     replace(engine.STEP, requires=()),
 )
 _CLASSIC_SWARM_STEP = Step(
-    "swarm", requires=(), observe=membership.look_for_image, diff=_diff_classic_swarm_image
+    "swarm", requires=(), observe=membership.observe_image, diff=_diff_classic_swarm_image
 )
 
 
@@ -153,7 +155,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.BACKUPS,
             paths.BACKUP_WORK,
             paths.RESTORE_FILES,
-            Path(STAGE),
+            Path(STAGING_DIRECTORY),
         ),
         "clones would claim to be this node": (
             paths.SPEC,
@@ -188,11 +190,11 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             data_root / "swarm/*",
             data_root / "engine-id",
             paths.SYSTEM_CONTAINERS.parent / "engine-id",
-            data_root / network_db.STORE,
+            data_root / network_db.DB_FILE,
             paths.ENGINE_KEY,
-            data_root / BESIDE,
-            paths.ENGINE_KEY.parent / BESIDE,
-            paths.SPEC.parent / BESIDE,
+            data_root / QUARANTINE_DIRECTORY_NAME,
+            paths.ENGINE_KEY.parent / QUARANTINE_DIRECTORY_NAME,
+            paths.SPEC.parent / QUARANTINE_DIRECTORY_NAME,
         ),
         "cloud-init would take a clone for this machine, and skip its user-data": (
             cloud / "instance",
@@ -280,11 +282,11 @@ def _may_stay(path: Path, host: Host) -> bool:
     if path == paths.MACHINE_ID:
         machine_id = host.files.read(path) or ""
         return not identity.is_machine_id(machine_id.strip())
-    if path.name == network_db.STORE.name:
-        depth = len(network_db.STORE.parts)
+    if path.name == network_db.DB_FILE.name:
+        depth = len(network_db.DB_FILE.parts)
         data_root = path.parents[depth - 1]
         networks = host.engine_program.networks(str(data_root))
-        return not network_db.OWN_NETWORKS.issuperset(networks)
+        return not network_db.BUILTIN_NETWORKS.issuperset(networks)
     return False
 
 
@@ -319,7 +321,7 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
             apply(stop, host)
         if name == paths.AGENT_UNIT and host.files.names(paths.SYSTEM_CONTAINERS):
             # While the Engines still run: the processes of our containers outlive them.
-            for change in reset.from_engines(host):
+            for change in reset.engine_cleanup_changes(host):
                 apply(change, host)
     # Otherwise journald would recreate its files.
     apply(RunBestEffort("journalctl --relinquish-var"), host)

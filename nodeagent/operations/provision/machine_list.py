@@ -10,11 +10,11 @@ from typing import get_args
 
 from nodeagent.errors import HostError, UsageError
 from nodeagent.machine import json_text
-from nodeagent.machine.model import Interface, short_name
+from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.terminal_text import one_line
-from nodeagent.spec.address import interface_of
+from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.spec import Role
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
 LINE_FORMAT = "NAME ADDRESS [ADDRESS]"
 # Matches the start of a line exported from a spreadsheet, and captures its separator.
@@ -189,7 +189,7 @@ def _is_header(fields: Sequence[str]) -> bool:
 def _line_problem(fields: Sequence[str]) -> str:
     """Return what is wrong with a line; "" for nothing."""
     name, *addresses = fields
-    if not re.fullmatch(NODE_NAME, name.lower()):
+    if not re.fullmatch(NODE_NAME_PATTERN, name.lower()):
         return f"{name!r} is not a host name; each line has {LINE_FORMAT}"
     if not 1 <= len(addresses) <= 2:
         return (
@@ -229,12 +229,14 @@ def parse_facts(name: str, output: str) -> MachineFacts:
         private_address = _expect_string(answer["private_address"])
         return MachineFacts(
             interfaces=interfaces,
-            private_address=private_address if interface_of(private_address, interfaces) else "",
+            private_address=private_address
+            if interface_with_address(private_address, interfaces)
+            else "",
             processor=_expect_name(answer["processor"]),
             python=_major_and_minor(answer["python"]),
             linux=_major_and_minor(answer["linux"]),
             can_have_nft=answer["can_have_nft"] is True,
-            hostname=short_name(one_line(_expect_string(answer["hostname"])[:64])),
+            hostname=short_hostname(one_line(_expect_string(answer["hostname"])[:64])),
             baked=_expect_string(answer["baked"]),
             spec=_expect_string(answer["spec"]),
             lacks_packages=answer.get("lacks_packages") is True,

@@ -11,19 +11,19 @@ import dataclasses
 import ipaddress
 
 from nodeagent import paths
-from nodeagent.converge.consul_changes import PullArchive, keep_archive, recorded_archive
+from nodeagent.converge.consul_changes import PullArchive, recorded_archive, store_archive
 from nodeagent.errors import UsageError
 from nodeagent.machine.protocols import Host, Web
 from nodeagent.spec import spec
 from nodeagent.spec.address import (
     address_for_any_subnet,
-    address_of,
     find_address,
+    node_address,
     subnet_containing,
 )
 from nodeagent.spec.spec import Agent, Cluster, Consul, Restore, Spec
 from nodeagent.steps.consul import wait_for_restore
-from nodeagent.steps.consul.consul_config import is_name
+from nodeagent.steps.consul.consul_config import is_dns_name
 
 
 def running_cluster(host: Host) -> Cluster:
@@ -50,7 +50,7 @@ def running_cluster(host: Host) -> Cluster:
     values["join"] = _current_join(node, host)
     values["consul"] = _consul_source(node.consul, host)
     values["agent"] = Agent(sha256=digest)
-    if not wait_for_restore.is_to_restore(node, host):
+    if not wait_for_restore.needs_restore(node, host):
         values["restore"] = Restore()
     return Cluster(**values)
 
@@ -69,7 +69,7 @@ def _address_for_all_nodes(node: Spec, host: Host) -> str:
         network = ipaddress.IPv4Network(node.address, strict=False)
     except ValueError:
         return node.address
-    own_address = address_of(node, host)
+    own_address = node_address(node, host)
     interfaces = host.network.interfaces()
     if network.prefixlen == 32:
         network = subnet_containing(own_address, interfaces)
@@ -84,13 +84,13 @@ def _address_for_all_nodes(node: Spec, host: Host) -> str:
 
 def _current_join(node: Spec, host: Host) -> tuple[str, ...]:
     """Return the servers' DNS names from the spec, and the servers' present addresses."""
-    names = [entry for entry in node.join if is_name(entry)]
+    names = [entry for entry in node.join if is_dns_name(entry)]
     addresses = []
     for member in host.consul.members():
         if member.server and member.alive:
             addresses.append(member.address)
     if not addresses:  # Consul has just started
-        addresses.append(address_of(node, host))
+        addresses.append(node_address(node, host))
     entries = names + sorted(addresses)
     return tuple(dict.fromkeys(entries))  # each once
 
@@ -118,7 +118,7 @@ def _image_archive(consul: Consul, host: Host) -> str:
         return recorded_archive(host)[1]
     new_file = paths.IMAGES / "consul.tar"
     host.system_engine.save_image(consul.image, new_file)
-    return keep_archive(host, consul.image, new_file)
+    return store_archive(host, consul.image, new_file)
 
 
 def with_agent_digest(cluster: Cluster, web: Web) -> Cluster:

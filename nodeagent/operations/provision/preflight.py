@@ -15,7 +15,7 @@ from pathlib import Path
 
 from nodeagent.errors import RefusedError
 from nodeagent.operations.provision.machine_list import FactsByName, Target
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
 MIN_PYTHON = (3, 10)
 MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
@@ -82,7 +82,7 @@ def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
         hostname = facts[target.name].hostname
         if hostname == target.name.lower() and hostname not in node_names:
             continue  # the other machines with this name have to be renamed
-        if counts[hostname] == 1 and re.fullmatch(NODE_NAME, hostname):
+        if counts[hostname] == 1 and re.fullmatch(NODE_NAME_PATTERN, hostname):
             continue
         problems.append(f"{target.name} is called {hostname!r}")
         login = target.ssh if "@" in target.ssh else f"root@{target.ssh}"

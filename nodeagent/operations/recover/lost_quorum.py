@@ -45,7 +45,7 @@ from nodeagent.operations.recover.recovery_state import UNKNOWN_SWARM_STATE, Rec
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul import step as consul
-from nodeagent.steps.swarm.orphaned_workers import ASK_AGAIN
+from nodeagent.steps.swarm.orphaned_workers import NEW_TOKEN_COMMAND
 
 Say = Callable[[str], None]  # shows a line to the operator
 
@@ -437,7 +437,7 @@ def recover(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say, appl
         copies_directory = request.copies_directory
     say(f"done: {plan.summary}; what was there before is in {copies_directory}")
     if spec.servers == 1:
-        say(f"Next, on each worker that is not ready: sudo {ASK_AGAIN}")
+        say(f"Next, on each worker that is not ready: sudo {NEW_TOKEN_COMMAND}")
     elif not request.rejoin:
         say("Next, on each other server that survived: sudo nodeagent recover --yes --rejoin")
         say(f"Then boot new servers with the same user-data, until there are {spec.servers}.")

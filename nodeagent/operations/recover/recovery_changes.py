@@ -20,7 +20,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.operations.rotate_keys import Rotation
 from nodeagent.spec.spec import NodeSpec
 
-PEERS = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed
+PEERS_JSON = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class MakeOnlyVoter:
     peer: RaftPeer
 
     def __str__(self) -> str:
-        return f"write {PEERS}: {self.peer.name} alone"
+        return f"write {PEERS_JSON}: {self.peer.name} alone"
 
     def apply(self, host: Host) -> None:
         entry = {
@@ -113,7 +113,7 @@ class MakeOnlyVoter:
             "non_voter": False,
         }
         text = json.dumps([entry]) + "\n"
-        host.files.write(PEERS, text, 0o600)
+        host.files.write(PEERS_JSON, text, 0o600)
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,7 @@ class ForceNewSwarmCluster:
         return "make this node the Swarm's only manager; services, networks and secrets stay"
 
     def apply(self, host: Host) -> None:
-        host.engine.swarm_force_new(self.address)
+        host.engine.swarm_force_new_cluster(self.address)
 
 
 @dataclass(frozen=True)

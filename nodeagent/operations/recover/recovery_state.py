@@ -24,7 +24,7 @@ from nodeagent.machine.model import (
     SwarmNode,
 )
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import voter_names
 from nodeagent.steps.consul.consul_config import CONTAINER
@@ -94,7 +94,7 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
     `copies_directory` is where this run keeps its copies. A missing leader is waited for, for up to
     `LEADER_TIMEOUT_S`.
     """
-    address = address_of(spec, host)
+    address = node_address(spec, host)
     if host.consul.self() is None:
         database_error = _wait_for_answer_or_database_error(spec, host)
         if database_error or host.consul.self() is None:
@@ -146,7 +146,7 @@ def _database_error(spec: NodeSpec, host: Host) -> str:
 def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:
     """Add the servers' names, who is alive in gossip, and which of the other servers answer."""
     members = host.consul.members()
-    raft = voter_names.add_to(raft, members, host.files)
+    raft = voter_names.with_peer_names(raft, members, host.files)
     own_ids = [member.node_id for member in members if member.address == state.address]
     own_addresses = [peer.address for peer in raft.peers if peer.id in own_ids]
     if own_addresses and own_addresses[0] != state.address:
@@ -162,7 +162,7 @@ def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoverySt
     answering = {server.name for server in other_servers if server.address not in unknown}
     for peer in state.other_voters:
         is_unknown = peer.address in unknown
-        if not is_unknown and host.consul.is_open(peer.address):
+        if not is_unknown and host.consul.is_rpc_port_open(peer.address):
             answering.add(peer.name)
     unknown_names = sorted(unknown.values())
     return replace(
@@ -211,7 +211,7 @@ def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
     A new leader takes servers that its gossip does not know out of the catalogue by itself. Their
     keys stay, and show that the recovery is not finished.
     """
-    keys = kv_keys.Keys(spec.key_prefix)
+    keys = kv_keys.KvKeys(spec.key_prefix)
     key_prefix = keys.server("")
     entries = host.consul.get(key_prefix)
     return {key.removeprefix(key_prefix) for key in entries}
@@ -219,10 +219,10 @@ def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
 
 def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
     """Return the id of the cluster's Swarm; "" if the record has none or cannot be read."""
-    key = swarm_record.Keys.of(spec).state
+    key = swarm_record.SwarmKeys.from_spec(spec).state
     entries = host.consul.get(key)
     try:
-        record = swarm_record.Record.parse(entries.get(key))
+        record = swarm_record.SwarmRecord.parse(entries.get(key))
     except (ValueError, KeyError, TypeError):
         return ""
     return record.swarm_id if record else ""

@@ -7,8 +7,8 @@ token sealed for the servers. Any server compares the name and the address with 
 creates the token and signs the certificate.
 
 One step serves both roles: `_diff_as_worker` is a worker's part, and `_diff_as_server` a server's.
-Once this node's token is known to exist in Consul, the step writes `paths.STORE_READY`, for which the
-step `engine` waits.
+Once this node's token is known to exist in Consul, the step writes `paths.CLUSTER_STORE_READY`,
+for which the step `engine` waits.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from dataclasses import dataclass, field, replace
 from nodeagent import paths
 from nodeagent.converge.changes import Change, WriteFile, WriteSecret
 from nodeagent.converge.cluster_changes import (
-    AskServers,
+    CreateEngineKey,
     DeleteToken,
-    MakeKey,
     PutPolicy,
     PutToken,
+    SendWorkerRequest,
     SignCertificate,
     UpdateRecord,
 )
@@ -38,7 +38,7 @@ from nodeagent.spec.secrets import (
     engine_authorities,
     engine_secret,
     engine_token,
-    parts,
+    pem_blocks,
     unseal,
 )
 from nodeagent.spec.spec import NodeSpec
@@ -48,8 +48,8 @@ from nodeagent.steps.classic.engine_port import PortIdentity, SignedCertificate
 from nodeagent.steps.consul import acl
 from nodeagent.steps.consul.acl import Tokens
 from nodeagent.steps.consul.secret_files import LoadedSecrets, block_until_valid, read_node_secrets
-from nodeagent.steps.node.identity import NODE_NAME
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import mode
 
 
@@ -135,18 +135,18 @@ def observe(spec: NodeSpec, host: Host) -> SigningState | None:
         entries = host.consul.get(spec.key_prefix)
         part = _observe_as_server(spec, host, loaded.secrets, tokens, entries)
     else:
-        readable = Keys(spec.key_prefix).readable(identity.hostname, is_server=False)
+        readable = KvKeys(spec.key_prefix).readable(identity.hostname, is_server=False)
         entries = host.consul.get(*readable)
         token = engine_token(secret, identity.hostname)
         part = _observe_as_worker(spec, host, identity, token, entries)
-    agreed = entries.get(mode.agreed_key(spec), ABSENT)
+    agreed = entries.get(mode.cluster_mode_key(spec), ABSENT)
     return SigningState(
         identity,
         loaded,
         secret,
         entries,
-        has_ready_marker=host.files.exists(paths.STORE_READY),
-        must_switch_to_native=mode.is_to_follow(spec, chosen, agreed.value),
+        has_ready_marker=host.files.exists(paths.CLUSTER_STORE_READY),
+        must_switch_to_native=mode.should_follow_cluster(spec, chosen, agreed.value),
         part=part,
     )
 
@@ -156,10 +156,10 @@ def _observe_as_worker(
 ) -> WorkerSigningState:
     """Read this worker's request from its disk and from Consul, with the answer if there is one."""
     request_and_key = host.files.read(paths.ENGINE_REQUEST) or ""
-    request = "".join(parts(request_and_key, "CERTIFICATE REQUEST"))
-    key = "".join(parts(request_and_key, "PRIVATE KEY"))
+    request = "".join(pem_blocks(request_and_key, "CERTIFICATE REQUEST"))
+    key = "".join(pem_blocks(request_and_key, "PRIVATE KEY"))
 
-    entry_key = Keys(spec.key_prefix).engine_request(identity.hostname)
+    entry_key = KvKeys(spec.key_prefix).engine_request(identity.hostname)
     entry = entries.get(entry_key, ABSENT)
     request_in_consul = EngineRequest.parse(entry.value)
     if request_in_consul is not None:
@@ -187,7 +187,7 @@ def _observe_as_server(
     requests = []
     for key, entry in entries.items():
         path = key[len(spec.key_prefix) :]
-        match = re.fullmatch(rf"nodes/({NODE_NAME})/engine", path)
+        match = re.fullmatch(rf"nodes/({NODE_NAME_PATTERN})/engine", path)
         if match is None:
             continue
         content = EngineRequest.parse(entry.value)
@@ -242,7 +242,7 @@ def _mark_ready(state: SigningState) -> list[Change]:
     """Write the marker that shows the step `engine` that Consul knows this Engine's token."""
     if state.has_ready_marker:
         return []
-    return [WriteFile(paths.STORE_READY, "", 0o600)]
+    return [WriteFile(paths.CLUSTER_STORE_READY, "", 0o600)]
 
 
 def _diff_as_worker(spec: NodeSpec, state: SigningState, worker: WorkerSigningState) -> Plan:
@@ -263,9 +263,9 @@ def _diff_as_worker(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
         if answer and answer.certificate.validity(identity.now) == "not valid yet":
             subject = "the certificate of the Engine's port"
             return block_until_valid(subject, answer.certificate, identity.now)
-        return change(MakeKey(paths.ENGINE_REQUEST, state.node, reason))
+        return change(CreateEngineKey(paths.ENGINE_REQUEST, state.node, reason))
     if not (worker.request and worker.key):
-        return change(MakeKey(paths.ENGINE_REQUEST, state.node, reason))
+        return change(CreateEngineKey(paths.ENGINE_REQUEST, state.node, reason))
     return _submit_request(spec, state, worker)
 
 
@@ -288,7 +288,7 @@ def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
     serial = state.loaded.secrets.serial
     request = worker.request_in_consul
     if request is None or request.address != address or request.serial != serial:
-        key = Keys(spec.key_prefix).engine_request(state.node)
+        key = KvKeys(spec.key_prefix).engine_request(state.node)
         new_request = EngineRequest(
             id=request_id(state.token),
             address=address,
@@ -297,7 +297,7 @@ def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
             sealed="",  # AskServers fills it in
         )
         return change(
-            AskServers(
+            SendWorkerRequest(
                 key,
                 new_request,
                 secret=state.engine_secret,
@@ -328,7 +328,7 @@ def _diff_as_server(spec: NodeSpec, state: SigningState, server: ServerSigningSt
         changes.append(DeleteToken(token.accessor, token.description))
     if changes:
         return change(*changes)
-    engine_tokens = [token for token in server.tokens.values() if acl.engine_holder(token)]
+    engine_tokens = [token for token in server.tokens.values() if acl.engine_token_holder(token)]
     return done(f"Engines with a token in Consul: {len(engine_tokens)}")
 
 
@@ -339,8 +339,8 @@ def _policy_changes(
 
     A policy changes with its node's role, and with a release of this program that has other rules.
     """
-    keys = Keys(spec.key_prefix)
-    holders = {acl.engine_holder(token) for token in server.tokens.values()}
+    keys = KvKeys(spec.key_prefix)
+    holders = {acl.engine_token_holder(token) for token in server.tokens.values()}
     holders.discard("")  # other tokens than Engines'
     for node in sorted({state.node, *holders}):
         is_server = node == state.node or keys.server(node) in state.entries
@@ -402,7 +402,7 @@ def _reason_to_refuse(
     member = acl.find_live_member(server.members, node)
     if member is None:
         return None
-    if member.server or Keys(spec.key_prefix).server(node) in state.entries:
+    if member.server or KvKeys(spec.key_prefix).server(node) in state.entries:
         return f"{node} is the name of a server"
     if member.address != address:
         return f"{node} is at {member.address} and not at {address}"
@@ -437,11 +437,11 @@ def _stale_tokens(
 
     A replaced token is stale only once the new one is in Consul. Other servers delete their own.
     """
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     newest_accessors = {request.node: request.token_accessor for request in server.requests}
     newest_accessors[state.node] = own_token.accessor
     for token in server.tokens.values():
-        node = acl.engine_holder(token)
+        node = acl.engine_token_holder(token)
         is_other_server = node != state.node and keys.server(node) in state.entries
         if not node or is_other_server:
             continue

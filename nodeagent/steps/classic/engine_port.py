@@ -33,13 +33,13 @@ from nodeagent.converge.changes import (
 from nodeagent.converge.cluster_changes import IssueCertificate
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN
+from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Certificate, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.secrets import (
-    ENGINE_LIFETIME_S,
+    ENGINE_CERTIFICATE_LIFETIME_S,
     EngineAuthority,
     ServerSecrets,
     engine_authorities,
@@ -47,11 +47,11 @@ from nodeagent.spec.secrets import (
     engine_secret,
     engine_token,
     own_token,
-    parts,
+    pem_blocks,
 )
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.secret_files import LoadedSecrets, read_node_secrets, reason_to_renew
-from nodeagent.steps.engine.engine_state import Pending, awaits_restart
+from nodeagent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.steps.swarm import mode
 
 # dockerd 20.10 uses TLS if daemon.json says so, whatever DOCKER_TLS_VERIFY is, and otherwise serves
@@ -147,7 +147,7 @@ class EnginePortState:
     engine: Unit
     socket: Unit
     port_marker: str | None  # _FILES_CHANGED or _UNITS_LOADED; None if nothing is pending
-    restart: Pending | None  # the Engine's pending restart or reload
+    restart: PendingAction | None  # the Engine's pending restart or reload
     now_s: float  # by the monotonic clock
     daemon_json: str | None = None
     classic: ClassicPortState | None = None  # None in a native Swarm
@@ -159,8 +159,8 @@ def observe(spec: NodeSpec, host: Host) -> EnginePortState:
         files={path: host.files.read(path) for path in _FILES},
         engine=host.systemd.unit(paths.ENGINE_UNIT),
         socket=host.systemd.unit(paths.ENGINE_PORT_UNIT),
-        port_marker=host.files.read(paths.PORT_PENDING),
-        restart=Pending.parse(host.files.read(paths.ENGINE_RESTART_PENDING)),
+        port_marker=host.files.read(paths.ENGINE_PORT_PENDING),
+        restart=PendingAction.parse(host.files.read(paths.ENGINE_RESTART_PENDING)),
         now_s=host.clock.monotonic(),
         daemon_json=host.files.read(paths.DAEMON_JSON),
     )
@@ -179,7 +179,7 @@ def _observe_classic(
     loaded, own_tokens = read_node_secrets(spec, host)
     identity = port_identity(spec, host, loaded)
     token = engine_token(engine_secret(own_tokens), identity.hostname)
-    environment = Secret(f"{CONSUL_TOKEN}={token.reveal()}\n")
+    environment = Secret(f"{CONSUL_TOKEN_VARIABLE}={token.reveal()}\n")
     pem = files[paths.ENGINE_CERTIFICATE]
     if isinstance(loaded.secrets, ServerSecrets):
         authorities = engine_authorities(loaded.secrets, host.pki)
@@ -201,7 +201,7 @@ def _observe_classic(
 
 def port_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> PortIdentity:
     """Return what the certificate of this node's port must contain, given these secrets."""
-    addresses = [address_of(spec, host)]
+    addresses = [node_address(spec, host)]
     if spec.is_server:  # a worker's certificate must not name an address that servers have, too
         addresses.append("127.0.0.1")
     authorities = [engine_authority_name(authority) for authority in loaded.authorities]
@@ -220,14 +220,14 @@ def _authorities_pem(authorities: Iterable[EngineAuthority]) -> str:
 
 def _extract_authorities(signed: str | None) -> str:
     """Return the CAs in the text of ENGINE_SIGNED: all certificates but the first."""
-    certificates = parts(signed or "", "CERTIFICATE")
+    certificates = pem_blocks(signed or "", "CERTIFICATE")
     return "".join(certificates[1:])
 
 
 def _extract_certificate_and_key(signed: str | None) -> str:
     """Return the first certificate in the text of ENGINE_SIGNED, with its private key."""
-    certificates = parts(signed or "", "CERTIFICATE")
-    keys = parts(signed or "", "PRIVATE KEY")
+    certificates = pem_blocks(signed or "", "CERTIFICATE")
+    keys = pem_blocks(signed or "", "PRIVATE KEY")
     return "".join(certificates[:1] + keys)
 
 
@@ -245,7 +245,7 @@ def parse_signed_certificate(
         known_authorities = host.pki.certificates(authorities)
     except HostError:
         return None
-    authority_pems = parts(authorities, "CERTIFICATE")
+    authority_pems = pem_blocks(authorities, "CERTIFICATE")
     is_signed = any(host.pki.is_signed(text, authority) for authority in authority_pems)
     if not (is_signed and host.pki.is_pair(text)):
         return None
@@ -272,7 +272,7 @@ def reason_to_reissue(signed: SignedCertificate | None, identity: PortIdentity) 
         return "the one here is of another CA"
     issuers = [ca for ca in signed.authorities if ca.subject == certificate.issuer]
     issuer = max(issuers, key=lambda ca: ca.not_after)
-    return reason_to_renew(certificate, identity.now, ENGINE_LIFETIME_S, issuer)
+    return reason_to_renew(certificate, identity.now, ENGINE_CERTIFICATE_LIFETIME_S, issuer)
 
 
 def has_all_authorities(signed: SignedCertificate | None, identity: PortIdentity) -> bool:
@@ -283,12 +283,12 @@ def has_all_authorities(signed: SignedCertificate | None, identity: PortIdentity
     return names == identity.authorities
 
 
-def token(host: Host) -> Secret | None:
+def read_engine_token(host: Host) -> Secret | None:
     """Return the Consul token of this node's Engine and Swarm containers; None until it exists."""
     environment = host.files.read(paths.ENGINE_ENVIRONMENT) or ""
     for line in environment.splitlines():
         name, _, value = line.partition("=")
-        if name == CONSUL_TOKEN:
+        if name == CONSUL_TOKEN_VARIABLE:
             return Secret(value)
     return None
 
@@ -307,8 +307,8 @@ def is_up_to_date(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> bool:
     signed = parse_signed_certificate(host, pem, authorities)
     if not has_all_authorities(signed, identity) or reason_to_reissue(signed, identity):
         return False
-    restart = Pending.parse(host.files.read(paths.ENGINE_RESTART_PENDING))
-    return not awaits_restart(restart) and not host.files.exists(paths.PORT_PENDING)
+    restart = PendingAction.parse(host.files.read(paths.ENGINE_RESTART_PENDING))
+    return not awaits_restart(restart) and not host.files.exists(paths.ENGINE_PORT_PENDING)
 
 
 def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
@@ -347,13 +347,13 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
 
 def _check_engine_unit(state: EnginePortState) -> Plan | None:
     """Block if docker.service gives dockerd options that rule out a TLS port; otherwise None."""
-    flags = engine_options.flags(state.engine.command)
+    flags = engine_options.parse_flags(state.engine.command)
     config_file = flags.get("config-file")
     if config_file is not None and config_file.values != (str(paths.DAEMON_JSON),):
         return block(
-            f"{config_file.place} gives dockerd another file than {paths.DAEMON_JSON}, so that its "
-            "port would have no TLS",
-            fix=f"take --config-file out of {config_file.place}, and systemctl daemon-reload",
+            f"{config_file.source_file} gives dockerd another file than {paths.DAEMON_JSON}, "
+            "so that its port would have no TLS",
+            fix=f"take --config-file out of {config_file.source_file}, and systemctl daemon-reload",
         )
     if not _uses_socket_activation(state):
         return block(
@@ -372,7 +372,7 @@ def _uses_socket_activation(state: EnginePortState) -> bool:
         hosts = options.get("hosts", ())
     except ValueError:
         return True  # the step `engine` reports what is wrong with it
-    flags = engine_options.flags(state.engine.command)
+    flags = engine_options.parse_flags(state.engine.command)
     if "hosts" in flags:
         hosts = flags["hosts"].values
     if not state.engine.command:
@@ -424,7 +424,7 @@ def _secret_file_changes(state: EnginePortState, classic: ClassicPortState) -> l
                     seed=authority.seed,
                     authority=authority.certificate,
                     names=(identity.hostname,),
-                    lifetime_s=ENGINE_LIFETIME_S,
+                    lifetime_s=ENGINE_CERTIFICATE_LIFETIME_S,
                     reason=reason,
                     addresses=identity.addresses,
                 )
@@ -464,9 +464,9 @@ def _mark_pending() -> tuple[Change, Change]:
 
     The restart's time is 0, because the Engine may start by itself before the files are complete.
     """
-    restart = Pending("restart", 0)
+    restart = PendingAction("restart", 0)
     return (
-        WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600),
+        WriteFile(paths.ENGINE_PORT_PENDING, _FILES_CHANGED, 0o600),
         WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
     )
 
@@ -479,11 +479,11 @@ def _reload_and_schedule_restart(state: EnginePortState) -> Plan | None:
     if state.port_marker is None:
         return None
     if state.port_marker != _UNITS_LOADED:
-        return change(DaemonReload(), WriteFile(paths.PORT_PENDING, _UNITS_LOADED, 0o600))
-    restart = Pending("restart", state.now_s)
+        return change(DaemonReload(), WriteFile(paths.ENGINE_PORT_PENDING, _UNITS_LOADED, 0o600))
+    restart = PendingAction("restart", state.now_s)
     return change(
         WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
-        RemoveFile(paths.PORT_PENDING),
+        RemoveFile(paths.ENGINE_PORT_PENDING),
     )
 
 
@@ -527,12 +527,12 @@ def undo(_spec: NodeSpec, state: EnginePortState) -> Plan:
     """Remove the port and restart the Engine at once, because the step `restart` no longer runs."""
     changes = _remove_units(state)
     if changes:
-        return change(WriteFile(paths.PORT_PENDING, _FILES_CHANGED, 0o600), *changes)
+        return change(WriteFile(paths.ENGINE_PORT_PENDING, _FILES_CHANGED, 0o600), *changes)
     if state.port_marker is not None:
         changes = [DaemonReload()]
         if state.engine.is_active:
             changes.append(RestartUnit(paths.ENGINE_UNIT, "its port was closed"))
-        return change(*changes, RemoveFile(paths.PORT_PENDING))
+        return change(*changes, RemoveFile(paths.ENGINE_PORT_PENDING))
     return _remove_secret_files(state) or done("the Engine has no port from nodeagent")
 
 

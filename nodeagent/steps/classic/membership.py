@@ -35,20 +35,20 @@ from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, ManagerInfo, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.consul import consul_config
-from nodeagent.steps.engine.engine_state import Pending, awaits_restart
+from nodeagent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.steps.node import dns, service_prerequisites
 
 # Names of the containers.
-JOIN = "swarm-join"
-MANAGER = "swarm-manager"
+JOIN_CONTAINER = "swarm-join"
+MANAGER_CONTAINER = "swarm-manager"
 
 # Keys in Consul that Swarm itself writes.
-NODES = "docker/swarm/nodes/"  # below it, the ip:port of each Engine that is registered
-LEADER = "docker/swarm/leader"  # the primary's lock; its value is that manager's ip:port
+NODES_PREFIX = "docker/swarm/nodes/"  # below it, the ip:port of each Engine that is registered
+LEADER_KEY = "docker/swarm/leader"  # the primary's lock; its value is that manager's ip:port
 
 # The minimum TTL of a Consul session is 10 s. That is half of a lock's TTL, and all the time for
 # which a registration may go unrenewed (classicswarm discovery/kv, libkv store/consul
@@ -106,7 +106,7 @@ class MembershipState:
         return f"{self.address}:{paths.CLASSIC_MANAGER_PORT}"
 
 
-def look_for_image(spec: NodeSpec, host: Host) -> MembershipState:
+def observe_image(spec: NodeSpec, host: Host) -> MembershipState:
     """Observe what `ensure_containers` needs on a machine that is in no cluster yet."""
     unit = host.systemd.unit(paths.SYSTEM_ENGINE_UNIT)
     answers = unit.is_active and host.system_engine.info() is not None
@@ -122,13 +122,13 @@ def look_for_image(spec: NodeSpec, host: Host) -> MembershipState:
 
 
 def observe(spec: NodeSpec, host: Host) -> MembershipState:
-    state = look_for_image(spec, host)
+    state = observe_image(spec, host)
     state = replace(
         state,
-        address=address_of(spec, host),
+        address=node_address(spec, host),
         engine=host.engine.info(),
-        containers=containers(host) if state.system_engine_answers else {},
-        token=engine_port.token(host),
+        containers=existing_containers(host) if state.system_engine_answers else {},
+        token=engine_port.read_engine_token(host),
         tls_digest=_certificates_digest(host),
     )
     state = _with_swarm_status(host, state)
@@ -144,18 +144,18 @@ def _certificates_digest(host: Host) -> str:
 def _with_swarm_status(host: Host, state: MembershipState) -> MembershipState:
     """Add what Consul and this node's manager report about the Swarm."""
     # The lock is read before its holder is queried: see OLD_LOCK_GRACE_S.
-    leader = host.consul.get(LEADER).get(LEADER)
+    leader = host.consul.get(LEADER_KEY).get(LEADER_KEY)
     manager: ManagerInfo | None = None
     is_manager_unresponsive = False
-    if MANAGER in state.containers:
+    if MANAGER_CONTAINER in state.containers:
         try:
             manager = host.manager.info(state.address)
         except HostError:
             is_manager_unresponsive = True
-    node_keys = host.consul.get(NODES)
+    node_keys = host.consul.get(NODES_PREFIX)
     return replace(
         state,
-        registered=frozenset(key.removeprefix(NODES) for key in node_keys),
+        registered=frozenset(key.removeprefix(NODES_PREFIX) for key in node_keys),
         leader=leader,
         manager=manager,
         is_manager_unresponsive=is_manager_unresponsive,
@@ -166,7 +166,7 @@ def _with_swarm_status(host: Host, state: MembershipState) -> MembershipState:
 def _with_engine_invocation(host: Host, state: MembershipState) -> MembershipState:
     """Add whether the Engine is to be restarted, and which containers did not start with it."""
     pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
-    pending = Pending.parse(pending_text)
+    pending = PendingAction.parse(pending_text)
     invocation = host.systemd.unit(paths.ENGINE_UNIT).invocation
     checked_invocation = host.files.read(paths.STOPPED_CONTAINERS_CHECKED)
     return replace(
@@ -184,15 +184,15 @@ def _containers_stopped_by_network(host: Host) -> tuple[str, ...]:
     """Return the names of containers that could not start because of their network, sorted."""
     if not host.engine.info():
         return ()
-    failures = host.engine.stranded()  # reasons by name
+    failures = host.engine.container_start_errors()  # reasons by name
     names = [name for name, reason in failures.items() if "network" in reason]
     return tuple(sorted(names))
 
 
-def containers(host: Host) -> dict[str, ContainerState]:
+def existing_containers(host: Host) -> dict[str, ContainerState]:
     """Return the existing containers of a classic Swarm by name; needs the System Engine."""
     present = {}
-    for name in (JOIN, MANAGER):
+    for name in (JOIN_CONTAINER, MANAGER_CONTAINER):
         container = host.system_engine.container(name)
         if container is not None:
             present[name] = container
@@ -213,7 +213,7 @@ def diff(spec: NodeSpec, state: MembershipState) -> Plan:
     if state.token is None:
         return wait("the Engine's token for Consul")
     definitions = container_definitions(spec, state.address, state.tls_digest, state.token)
-    plan = containers_run(spec, state, definitions)
+    plan = ensure_containers(spec, state, definitions)
     if spec.is_server and plan is None:
         mismatch = _find_mismatch(state)
         if mismatch is not None:
@@ -231,7 +231,7 @@ def container_definitions(
 ) -> tuple[Container, ...]:
     """Return the definitions of this node's containers; both share the host's network."""
     join = Container(
-        name=JOIN,
+        name=JOIN_CONTAINER,
         image=spec.swarm.image,
         entrypoint=("/swarm",),
         command=(
@@ -240,7 +240,7 @@ def container_definitions(
             f"--heartbeat={HEARTBEAT_S}s",
             f"--ttl={REGISTRATION_TTL_S}s",
             "--delay=0s",
-            engine_options.STORE_URL,
+            engine_options.CLUSTER_STORE_URL,
         ),
         binds=(),
         config_sha256=_config_digest("", token),
@@ -251,7 +251,7 @@ def container_definitions(
         return (join,)
     manager = replace(
         join,
-        name=MANAGER,
+        name=MANAGER_CONTAINER,
         command=_manager_command(f"{address}:{paths.CLASSIC_MANAGER_PORT}"),
         binds=(f"{paths.ENGINE_TLS}:{_CONTAINER_TLS_DIRECTORY}:ro",),
         config_sha256=_config_digest(tls_digest, token),
@@ -271,7 +271,7 @@ def _manager_command(address: str) -> tuple[str, ...]:
         f"--tlscert={_CONTAINER_TLS_DIRECTORY}/{paths.ENGINE_CERTIFICATE.name}",
         f"--tlskey={_CONTAINER_TLS_DIRECTORY}/{paths.ENGINE_CERTIFICATE.name}",
         f"--heartbeat={HEARTBEAT_S}s",
-        engine_options.STORE_URL,
+        engine_options.CLUSTER_STORE_URL,
     )
 
 
@@ -280,7 +280,7 @@ def _config_digest(tls_digest: str, token: Secret) -> str:
     return hashlib.sha256(f"{tls_digest} {token.reveal()}".encode()).hexdigest()
 
 
-def containers_run(
+def ensure_containers(
     spec: NodeSpec, state: MembershipState, definitions: Iterable[Container]
 ) -> Plan | None:
     """Return the next plan towards exactly these containers running; None if they do."""
@@ -330,7 +330,7 @@ def _start_container(container: Container, present: ContainerState | None) -> Ch
     last_line = present.last_lines[-1] if present.last_lines else "its log is empty"
     return block(
         f"container {container.name} does not start: {last_line}",
-        fix=f"{consul_config.SYSTEM_DOCKER} logs {container.name}",
+        fix=f"{consul_config.SYSTEM_DOCKER_COMMAND} logs {container.name}",
         code="container-not-running",
     )
 
@@ -360,7 +360,7 @@ def _find_mismatch(state: MembershipState) -> ManagerMismatch | None:
     is_primary = manager is not None and manager.role == "primary"
     if primary == state.manager_endpoint and not is_primary:
         description = f"{session} is of this manager's earlier life"
-        release_lock = ReleaseLock(LEADER, session)
+        release_lock = ReleaseLock(LEADER_KEY, session)
         return ManagerMismatch(description, OLD_LOCK_GRACE_S, release_lock)
     if manager is None:
         return None
@@ -377,7 +377,7 @@ def _find_mismatch(state: MembershipState) -> ManagerMismatch | None:
 
 
 def _mismatch_needing_restart(description: str, grace_s: float) -> ManagerMismatch:
-    restart = RestartContainer(MANAGER, description)
+    restart = RestartContainer(MANAGER_CONTAINER, description)
     return ManagerMismatch(description, grace_s, restart)
 
 
@@ -417,7 +417,7 @@ def _handle_engine_start(state: MembershipState) -> Plan:
     """
     mark_checked = WriteFile(paths.STOPPED_CONTAINERS_CHECKED, state.invocation, 0o600)
     if state.stopped_containers and state.checked_invocation is None:
-        pending = Pending("restart", 0)
+        pending = PendingAction("restart", 0)
         restart = WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
         return change(restart, mark_checked)
     others = sorted(state.registered - {state.engine_endpoint})[:MAX_INTRODUCTIONS]

@@ -23,13 +23,13 @@ from dataclasses import dataclass, field, replace
 from nodeagent import paths
 from nodeagent.converge.changes import Change, WriteSecret
 from nodeagent.converge.cluster_changes import (
-    AskServers,
     DeleteKeys,
     DeletePolicy,
     DeleteToken,
     PublishWorkerSecrets,
     PutPolicy,
     PutToken,
+    SendWorkerRequest,
     UpdateRecord,
 )
 from nodeagent.converge.pending_reload import PendingReload
@@ -40,7 +40,7 @@ from nodeagent.machine.model import (
     ABSENT,
     ENGINE_SERVICE,
     NODE_SERVICE,
-    OWN_SERVICES,
+    RESERVED_SERVICE_NAMES,
     Entries,
     Member,
     Policy,
@@ -50,17 +50,17 @@ from nodeagent.machine.protocols import Host, Pki
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from nodeagent.steps.classic import engine_port, membership
 from nodeagent.steps.consul import token_requests
 from nodeagent.steps.consul.secret_files import LoadedSecrets, TokensFile, read_node_secrets
 from nodeagent.steps.consul.token_requests import ReceivedTokenRequest
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
-ANONYMOUS = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
-MANAGEMENT = "global-management"  # Consul's own policy, which allows everything
+ANONYMOUS_ACCESSOR = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
+MANAGEMENT_POLICY = "global-management"  # Consul's own policy, which allows everything
 # Consul's own descriptions of the token that it makes from `acl.tokens.master`, 1.8 and later.
-MASTER = ("Master Token", "Initial Management Token")
+MASTER_TOKEN_DESCRIPTIONS = ("Master Token", "Initial Management Token")
 # With fewer rights Consul's DNS answers that there is no such name.
 PUBLIC_READ_RULES = (
     ("node_prefix", "", "read"),
@@ -74,7 +74,7 @@ _ACCESSOR_NAMESPACE = uuid.UUID("6d1e3bd5-0a37-4f0c-9d4f-0d8e8f1c7a52")  # arbit
 Tokens = Mapping[str, Token]  # Consul's, by accessor
 
 
-def policies(spec: NodeSpec) -> tuple[Policy, ...]:
+def cluster_policies(spec: NodeSpec) -> tuple[Policy, ...]:
     """Return the policies for everybody (DNS needs it), for new workers, and for containers."""
     enrol = ("key_prefix", f"{spec.key_prefix}enrol/", "write")
     return (
@@ -90,13 +90,13 @@ def containers_policy(spec: NodeSpec) -> Policy:
     It is separate from the node's policy, which servers of older releases reset to their own rules.
     """
     rules = [("service_prefix", "", "write")]
-    rules += [("service", name, "read") for name in OWN_SERVICES]
+    rules += [("service", name, "read") for name in RESERVED_SERVICE_NAMES]
     return Policy(f"{NAME_PREFIX}-{spec.cluster}-containers", tuple(rules))
 
 
 def node_policy(spec: Spec, node: str) -> Policy:
     """Return the policy that lets a worker act as its own node, and read the keys for workers."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     rules = (
         *PUBLIC_READ_RULES,
         ("agent", node, "write"),
@@ -106,7 +106,7 @@ def node_policy(spec: Spec, node: str) -> Policy:
         ("service", ENGINE_SERVICE, "write"),
         ("key_prefix", f"{spec.key_prefix}worker/", "read"),
         ("key_prefix", "docker/swarm/", "read"),  # where classic Swarm has its nodes and its lock
-        ("key_prefix", keys.of_node(node), "write"),
+        ("key_prefix", keys.node_prefix(node), "write"),
         ("key", keys.restart_lock, "write"),
     )
     return Policy(f"{NAME_PREFIX}-{spec.cluster}-node-{node}", rules)
@@ -136,7 +136,7 @@ def engine_policy(spec: Spec, node: str, *, is_server: bool) -> Policy:
         *PUBLIC_READ_RULES,
         ("session", node, "write"),
         ("key_prefix", "docker/", "write"),
-        ("key", membership.LEADER, "write" if is_server else "read"),
+        ("key", membership.LEADER_KEY, "write" if is_server else "read"),
     )
     return Policy(f"{NAME_PREFIX}-{spec.cluster}-engine-{node}", rules)
 
@@ -157,7 +157,7 @@ def _build_token(spec: NodeSpec, description: str, policy: str, secret: Secret |
     )
 
 
-def holder(token: Token) -> str:
+def node_token_holder(token: Token) -> str:
     """Return the name of the worker whose node token this is; "" for any other token."""
     parts = token.description.split()
     if len(parts) != 5:
@@ -167,7 +167,7 @@ def holder(token: Token) -> str:
     return node if is_workers else ""
 
 
-def engine_holder(token: Token) -> str:
+def engine_token_holder(token: Token) -> str:
     """Return the name of the node whose Engine has this token; "" for any other token."""
     parts = token.description.split()
     if len(parts) != 4:
@@ -188,10 +188,10 @@ def shared_tokens(spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki) -> tu
     for seed in seeds:
         policy_by_kind = {"enrolment": f"{NAME_PREFIX}-{spec.cluster}-enrolment"}
         if seed != seeds[0] and server_secrets.phase == "spread":
-            policy_by_kind["server"] = MANAGEMENT
-        generation = secrets.generation(pki, seed)
+            policy_by_kind["server"] = MANAGEMENT_POLICY
+        generation = secrets.token_generation(pki, seed)
         for kind, policy in policy_by_kind.items():
-            secret = secrets.token(pki, seed, f"{kind} token")
+            secret = secrets.derive_token(pki, seed, f"{kind} token")
             tokens.append(_build_token(spec, f"{NAME_PREFIX} {generation} {kind}", policy, secret))
     return tuple(tokens)
 
@@ -201,7 +201,7 @@ def accessor_id(spec: NodeSpec, description: str) -> str:
     return str(uuid.uuid5(_ACCESSOR_NAMESPACE, f"{spec.cluster} {description}"))
 
 
-def forgotten(
+def forget_node(
     spec: Spec,
     node: str,
     entries: Entries,
@@ -214,12 +214,12 @@ def forgotten(
     request no server creates its Engine's token again. The keys that say that the node is to be
     forgotten are deleted last.
     """
-    keys = Keys(spec.key_prefix)
-    request_keys = (keys.first_request(node), keys.engine_request(node))
+    keys = KvKeys(spec.key_prefix)
+    request_keys = (keys.first_token_request(node), keys.engine_request(node))
     requests = tuple(key for key in request_keys if key in entries)
     remaining = _other_node_keys(keys, node, entries)
-    node_tokens = [token for token in tokens.values() if holder(token) == node]
-    engine_tokens = [token for token in tokens.values() if engine_holder(token) == node]
+    node_tokens = [token for token in tokens.values() if node_token_holder(token) == node]
+    engine_tokens = [token for token in tokens.values() if engine_token_holder(token) == node]
     own_policies = (
         node_policy(spec, node),
         engine_policy(spec, node, is_server=False),
@@ -237,15 +237,15 @@ def forgotten(
     return changes
 
 
-def _other_node_keys(keys: Keys, node: str, entries: Entries) -> tuple[str, ...]:
+def _other_node_keys(keys: KvKeys, node: str, entries: Entries) -> tuple[str, ...]:
     """Return a node's KV keys other than its requests; the one that says it is gone comes last."""
-    own_prefix = keys.of_node(node)
+    own_prefix = keys.node_prefix(node)
     request_key = keys.engine_request(node)
     last_keys = (
-        keys.engine(node),
+        keys.server_swarm_id(node),
         keys.server(node),
         keys.release(node),
-        keys.gone(node),
+        keys.absence(node),
     )
     remaining = [key for key in entries if key.startswith(own_prefix) and key != request_key]
     remaining += [key for key in last_keys if key in entries]
@@ -261,7 +261,7 @@ def stale_tokens(
 ) -> Iterator[Token]:
     """Yield the shared and workers' tokens of generations that are no longer accepted."""
     seeds = server_secrets.seeds("tokens")
-    generations = {secrets.generation(pki, seed) for seed in seeds}
+    generations = {secrets.token_generation(pki, seed) for seed in seeds}
     # The token that Consul created itself is outdated if our current server token exists, too.
     was_replaced = False
     if len(generations) == 1:
@@ -272,7 +272,9 @@ def stale_tokens(
         parts = token.description.split()
         # An operator's token may have the same description, but it has another accessor ID.
         is_ours = token.accessor == accessor_id(spec, " ".join(parts[:4])) and parts[1] != "engine"
-        is_consuls = token.description in MASTER and token.policies == (MANAGEMENT,)
+        is_consuls = token.description in MASTER_TOKEN_DESCRIPTIONS and token.policies == (
+            MANAGEMENT_POLICY,
+        )
         is_old = is_ours and parts[1] not in generations
         if is_old or (is_consuls and was_replaced):
             yield token
@@ -322,7 +324,7 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
     tokens: Tokens = {}
     if isinstance(loaded.secrets, ServerSecrets):
         tokens = host.consul.tokens()
-    readable = Keys(spec.key_prefix).readable(node, is_server=spec.is_server)
+    readable = KvKeys(spec.key_prefix).readable(node, is_server=spec.is_server)
     entries = host.consul.get(*readable)
     node_token = secrets.own_token(loaded.keys, own_tokens, node)
     was_rotated = loaded.secrets.serial > 0
@@ -354,8 +356,8 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
 
 def _published_secrets_key(spec: NodeSpec) -> str:
     """Return the KV key at which rotated secrets are published for this node's role."""
-    keys = Keys(spec.key_prefix)
-    return keys.state if spec.is_server else keys.for_workers
+    keys = KvKeys(spec.key_prefix)
+    return keys.server_secrets if spec.is_server else keys.worker_secrets
 
 
 def _are_secrets_in_use(host: Host, loaded: LoadedSecrets, node_token: Secret | None) -> bool:
@@ -383,7 +385,7 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
     if state.newer_secrets is not None:
         return change(WriteSecret(paths.SECRETS, state.newer_secrets))
 
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     own_tokens = state.own_tokens
     node_secrets = state.loaded.secrets
     if isinstance(node_secrets, WorkerSecrets) and not _is_admitted(own_tokens, node_secrets):
@@ -399,7 +401,7 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
         return change(*changes)
     if not spec.is_server:
         return done("this node has its own token in Consul")
-    worker_tokens = [token for token in state.tokens.values() if holder(token)]
+    worker_tokens = [token for token in state.tokens.values() if node_token_holder(token)]
     count = len(worker_tokens)
     summary = f"servers may do everything in Consul; workers with a token: {count}"
     return done(summary, is_pending=state.requests.are_left_to_leader)
@@ -412,23 +414,23 @@ def _is_admitted(own_tokens: NodeTokens, worker_secrets: WorkerSecrets) -> bool:
 
 
 def _request_token(
-    state: AccessState, keys: Keys, worker_secrets: WorkerSecrets, own_tokens: NodeTokens
+    state: AccessState, keys: KvKeys, worker_secrets: WorkerSecrets, own_tokens: NodeTokens
 ) -> Plan:
     """Request this worker's token, with the enrolment token or with its previous token."""
     generation = worker_secrets.generation
     if generation not in own_tokens.tokens:
         return wait("this node's new token to be created")
     token = own_tokens.tokens[generation]
-    key = keys.first_request(state.node)
+    key = keys.first_token_request(state.node)
     if own_tokens.in_use:
-        key = keys.next_request(state.node)
+        key = keys.next_token_request(state.node)
     entry = state.entries.get(key, ABSENT)
-    request = Request.parse(entry.value)
+    request = TokenRequest.parse(entry.value)
     if request is None or request.id != request_id(token):
         return change(
-            AskServers(
+            SendWorkerRequest(
                 key,
-                Request(request_id(token), generation, sealed=""),  # AskServers seals it
+                TokenRequest(request_id(token), generation, sealed=""),  # AskServers seals it
                 secret=token,
                 authority=worker_secrets.authorities[-1],
                 seen_index=entry.index,
@@ -452,9 +454,9 @@ def _request_token(
     return wait("a server to admit this node to Consul")
 
 
-def _report_serial(state: AccessState, keys: Keys, serial: int) -> Iterator[Change]:
+def _report_serial(state: AccessState, keys: KvKeys, serial: int) -> Iterator[Change]:
     """Report which secrets this node uses, so that a rotation can follow its progress."""
-    key = keys.applied(state.node)
+    key = keys.applied_secrets(state.node)
     applied = state.entries.get(key, ABSENT)
     if serial and state.is_engine_port_up_to_date and applied.value != str(serial):
         reason = f"report that this node uses the cluster's secrets no. {serial}"
@@ -462,7 +464,7 @@ def _report_serial(state: AccessState, keys: Keys, serial: int) -> Iterator[Chan
 
 
 def _server_changes(
-    spec: NodeSpec, state: AccessState, keys: Keys, server_secrets: ServerSecrets
+    spec: NodeSpec, state: AccessState, keys: KvKeys, server_secrets: ServerSecrets
 ) -> Iterator[Change]:
     """Yield a server's changes: reserve its name, answer requests, and publish new secrets."""
     own_key = keys.server(state.node)
@@ -471,16 +473,16 @@ def _server_changes(
     yield from state.requests.marker_writes
     yield from _answer_requests(spec, state, keys)
     yield from _add_containers_policy(spec, state.tokens)
-    entry = state.entries.get(keys.for_workers, ABSENT)
+    entry = state.entries.get(keys.worker_secrets, ABSENT)
     published = records.parse(_PublishedSecrets, entry.value)
     published_serial = published.serial if published else 0
     if server_secrets.serial > published_serial:
-        yield PublishWorkerSecrets(keys.for_workers, server_secrets, spec, entry.index)
+        yield PublishWorkerSecrets(keys.worker_secrets, server_secrets, spec, entry.index)
 
 
-def _answer_requests(spec: NodeSpec, state: AccessState, keys: Keys) -> Iterator[Change]:
+def _answer_requests(spec: NodeSpec, state: AccessState, keys: KvKeys) -> Iterator[Change]:
     """Answer each request with a token and its policy, or with the reason for refusing it."""
-    holders = {holder(token) for token in state.tokens.values()}
+    holders = {node_token_holder(token) for token in state.tokens.values()}
     for request in state.requests.to_answer:
         node = request.node
         name = f"{NAME_PREFIX} {request.content.generation} node {node}"
@@ -521,13 +523,13 @@ def _add_containers_policy(spec: NodeSpec, tokens: Tokens) -> Iterator[Change]:
     """Add the containers policy to workers' tokens that an older server created without it."""
     for token in tokens.values():
         missing = set(_containers_policy_names(spec)).difference(token.policies)
-        if holder(token) and missing:
+        if node_token_holder(token) and missing:
             yield PutToken(replace(token, policies=(*token.policies, *missing)))
 
 
 def _decide_admission(
     state: AccessState,
-    keys: Keys,
+    keys: KvKeys,
     request: ReceivedTokenRequest,
     holders: Collection[str],
     *,
@@ -539,7 +541,7 @@ def _decide_admission(
     """
     assert state.loaded is not None
     node = request.node
-    is_first = request.key == keys.first_request(node)
+    is_first = request.key == keys.first_token_request(node)
     if is_name_taken or (is_first and node in holders):
         return f"a machine named {node} has a token already"
     if request.content.generation not in state.loaded.generations:

@@ -28,7 +28,9 @@ from nodeagent.steps.node import dns
 
 CONTAINER = "consul"
 CONTAINER_CONFIG = "/consul/config"  # where the container sees its configuration
-SYSTEM_DOCKER = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"  # for commands that people copy
+SYSTEM_DOCKER_COMMAND = (
+    f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"  # for commands that people copy
+)
 
 # Consul's `retry_interval`, without and with cloud auto-join. DigitalOcean allows 250 requests a
 # minute and 5,000 an hour for each token, and every new machine of a cluster sends them
@@ -61,7 +63,7 @@ def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = Fa
         "client_addr": "127.0.0.1",
         "ports": _port_settings(spec),
         "data_dir": "/consul/data" if in_container else str(paths.CONSUL_DATA),
-        "retry_join": [entry for entry in others if not is_name(entry)],
+        "retry_join": [entry for entry in others if not is_dns_name(entry)],
         "retry_interval": CLOUD_JOIN_INTERVAL if uses_cloud_auto_join(spec) else JOIN_INTERVAL,
         # A reboot is not a departure.
         "leave_on_terminate": False,
@@ -249,7 +251,7 @@ def uses_cloud_auto_join(spec: NodeSpec) -> bool:
     return len(server_names(spec.join)) < len(spec.join)
 
 
-def is_name(entry: str) -> bool:
+def is_dns_name(entry: str) -> bool:
     """Whether an entry of `join` is a DNS name: neither an address nor a cloud auto-join string."""
     if entry.startswith(AUTO_JOIN):
         return False

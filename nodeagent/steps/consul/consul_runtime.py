@@ -30,7 +30,7 @@ ExecStartPost=-find {paths.IMAGES} -type f ! -name *.* -exec \\
 """
 
 
-def choose(spec: Spec, host: Host) -> Spec:
+def resolve_runtime(spec: Spec, host: Host) -> Spec:
     """Return the spec with the runtime `unit` if systemd is to run the image's binary."""
     if spec.consul.runtime != "container" or _is_in_system_engine(spec, host):
         return spec
@@ -49,18 +49,18 @@ def _is_in_system_engine(spec: Spec, host: Host) -> bool:
 
 def stays_in_system_engine(spec: Spec, host: Host) -> bool:
     """Whether Consul belongs in the System Engine, and not only until the next boot."""
-    can_be_classic = not mode.why_not(host)  # checked first, because it is cheap
+    can_be_classic = not mode.why_not_classic(host)  # checked first, because it is cheap
     is_classic = can_be_classic and mode.decide(spec, host).is_classic
     return is_classic or needs_its_image(host, spec.consul.image)
 
 
-def missing_drop_in(spec: Spec, host: Host) -> WriteFile | None:
+def drop_in_change(spec: Spec, host: Host) -> WriteFile | None:
     """Return the change that writes DROP_IN, if an agent with this spec would make it.
 
     The drop-in needs a daemon-reload, which `install` and `bake` save the agent by writing it
     early.
     """
     is_there = host.files.read(paths.SYSTEM_ENGINE_DROP_IN) == DROP_IN
-    if is_there or choose(spec, host).consul.runtime != "unit":
+    if is_there or resolve_runtime(spec, host).consul.runtime != "unit":
         return None
     return WriteFile(paths.SYSTEM_ENGINE_DROP_IN, DROP_IN, 0o644)

@@ -41,7 +41,7 @@ class ConsulState:
     system_engine_answers: bool = False
     has_image: bool = False
     container: ContainerState | None = None
-    stays: bool = True  # Consul belongs there, also after the next boot
+    stays_in_system_engine: bool = True  # Consul belongs there, also after the next boot
     is_leaving_system_engine: bool = False  # the move at the next boot is prepared, or has failed
     has_conflicting_unit: bool = False  # Consul's own unit is active, too
 

@@ -44,7 +44,7 @@ def format_version(version: Version) -> str:
     return f"{version[0]}.{version[1]}"
 
 
-def image_of(version: Version) -> str:
+def official_image(version: Version) -> str:
     """Return HashiCorp's image with the newest patch of this version."""
     return f"hashicorp/consul:{format_version(version)}"
 

@@ -22,7 +22,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.spec.value_types import AUTO_JOIN
 from nodeagent.steps.node.dns import RESOLV_CONF
-from nodeagent.steps.node.resolv_conf import servers_in
+from nodeagent.steps.node.resolv_conf import parse_nameservers
 
 # For these clouds, auto-join gets the credentials, the region or the project from the metadata
 # service (hashicorp/go-discover, the folders below `provider`).
@@ -45,7 +45,7 @@ class MetadataAccessState:
 
 def observe(host: Host) -> MetadataAccessState:
     return MetadataAccessState(
-        is_dns_server=paths.METADATA_ADDRESS in servers_in(host.files.read(RESOLV_CONF)),
+        is_dns_server=paths.METADATA_ADDRESS in parse_nameservers(host.files.read(RESOLV_CONF)),
         drop_in=host.files.read(paths.CONSUL_DROP_IN),
         daemon_reload=PendingReload.observe(host, paths.CONSUL_DROP_IN_PENDING),
     )
@@ -53,7 +53,7 @@ def observe(host: Host) -> MetadataAccessState:
 
 def update_drop_in(spec: Spec, state: MetadataAccessState) -> Plan | None:
     """Return the plan that updates the drop-in and reloads systemd; None if neither is due."""
-    write = due_write(spec, state)
+    write = drop_in_change(spec, state)
     if write is not None:
         return change(*state.daemon_reload.after(write))
     if state.daemon_reload.is_pending:
@@ -61,7 +61,7 @@ def update_drop_in(spec: Spec, state: MetadataAccessState) -> Plan | None:
     return None
 
 
-def due_write(spec: Spec, state: MetadataAccessState) -> Change | None:
+def drop_in_change(spec: Spec, state: MetadataAccessState) -> Change | None:
     """Return the change that updates the drop-in, without a daemon-reload; None if it is right."""
     is_needed = state.is_dns_server or _auto_join_needs_metadata(spec)
     if is_needed and state.drop_in != DROP_IN:

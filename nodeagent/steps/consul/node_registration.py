@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from nodeagent import __build__, __version__, paths
-from nodeagent.converge.cluster_changes import Deregister, Register
+from nodeagent.converge.cluster_changes import DeregisterService, RegisterService
 from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError
 from nodeagent.machine import records
@@ -27,15 +27,15 @@ from nodeagent.machine.model import (
     Service,
 )
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.secret_files import TokensFile
-from nodeagent.steps.node.adoption import ADOPTED, Adoption
-from nodeagent.steps.records.drain_records import ABLE
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.node.adoption import ADOPTED_META_KEY, Adoption
+from nodeagent.steps.records.drain_records import DRAIN_SUPPORT_META
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import mode, overlay_mtu
 
-VOUCHED = (NODE_SERVICE, ENGINE_SERVICE)  # the agent updates their TTL checks
+TTL_CHECKED_SERVICES = (NODE_SERVICE, ENGINE_SERVICE)  # the agent updates their TTL checks
 CHECK_TTL_S = 90  # updates come about every 30 s: one late round raises no alarm, and three do
 
 
@@ -50,14 +50,14 @@ class ServicesState:
     manager: ManagerInfo | None = None  # of a classic Swarm; None while it does not answer
     token_digest: str = ""  # of this node's token in Consul; "" without one
     release_digest: str = ""  # of nodeagent's file, if this server serves it to others
-    own_mtu: int = overlay_mtu.USUAL
+    own_mtu: int = overlay_mtu.DEFAULT_MTU
     recorded_mtu: str = ""  # the cluster's, in Consul
     cached_mtu: str | None = None  # the copy of it on this disk
     is_adopted: bool = False
 
 
 def observe(spec: NodeSpec, host: Host) -> ServicesState:
-    address = address_of(spec, host)
+    address = node_address(spec, host)
     engine = host.engine.info()
     is_classic = mode.decide(spec, host, engine).is_classic
     manager = None
@@ -67,23 +67,23 @@ def observe(spec: NodeSpec, host: Host) -> ServicesState:
     release_digest = ""
     if spec.is_server and "nodeagent" in spec.updates.packages:
         release_digest = (host.files.read(paths.RELEASE_DIGEST) or "").strip()
-    mtu_key = Keys(spec.key_prefix).mtu
+    mtu_key = KvKeys(spec.key_prefix).mtu
     return ServicesState(
         address=address,
         engine=engine,
         registered=host.consul.services(),
         is_classic=is_classic,
         manager=manager,
-        token_digest=access_digest(host.files),
+        token_digest=node_token_digest(host.files),
         release_digest=release_digest,
-        own_mtu=overlay_mtu.of_node(host),
+        own_mtu=overlay_mtu.read_node_mtu(host),
         recorded_mtu=host.consul.get(mtu_key).get(mtu_key, ABSENT).value,
         cached_mtu=host.files.read(paths.CLUSTER_MTU),
-        is_adopted=Adoption.is_of(host.files, engine),
+        is_adopted=Adoption.is_adopted_engine(host.files, engine),
     )
 
 
-def access_digest(files: Files) -> str:
+def node_token_digest(files: Files) -> str:
     """Return the first digits of the digest of this node's Consul token; "" if it has none.
 
     Consul syncs a service to the servers with the token that it was registered with, and stops
@@ -115,15 +115,15 @@ def diff(spec: NodeSpec, state: ServicesState) -> Plan:
     missing = [service for service in services if state.registered.get(service.id) != service]
     offered_ids = {service.id for service in services}
     stale = sorted(state.registered.keys() - offered_ids)
-    mtu_changes = [*overlay_mtu.note(state.recorded_mtu, state.cached_mtu)]
+    mtu_changes = [*overlay_mtu.cache_cluster_mtu(state.recorded_mtu, state.cached_mtu)]
     if missing or stale or mtu_changes:
-        return change(*map(Register, missing), *map(Deregister, stale), *mtu_changes)
+        return change(*map(RegisterService, missing), *map(DeregisterService, stale), *mtu_changes)
     names = ", ".join(service.name for service in services)
     return done(f"registered: {names}")
 
 
 def _with_adopted_meta(service: Service) -> Service:
-    return replace(service, meta={**service.meta, ADOPTED: "yes"})
+    return replace(service, meta={**service.meta, ADOPTED_META_KEY: "yes"})
 
 
 def desired_services(
@@ -133,7 +133,7 @@ def desired_services(
     classic_manager: ManagerInfo | None = None,
     token_digest: str = "",
     release_digest: str = "",
-    own_mtu: int = overlay_mtu.USUAL,
+    own_mtu: int = overlay_mtu.DEFAULT_MTU,
 ) -> tuple[Service, ...]:
     """Return the services that this node offers, the Swarm manager first.
 
@@ -147,7 +147,7 @@ def desired_services(
     # write.
     release_meta = {"release": release_digest} if release_digest else {}
     build_meta = {"build": __build__} if __build__ else {}
-    mtu_meta = {"mtu": str(own_mtu)} if own_mtu < overlay_mtu.USUAL else {}
+    mtu_meta = {"mtu": str(own_mtu)} if own_mtu < overlay_mtu.DEFAULT_MTU else {}
     node = Service(
         name=NODE_SERVICE,
         port=0,
@@ -160,7 +160,7 @@ def desired_services(
             **release_meta,
             **build_meta,
             **mtu_meta,
-            **(ABLE if spec.is_server else {}),
+            **(DRAIN_SUPPORT_META if spec.is_server else {}),
         },
         ttl_s=CHECK_TTL_S,
     )

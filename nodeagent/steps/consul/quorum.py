@@ -35,16 +35,16 @@ from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import HostError
 from nodeagent.machine.model import ABSENT, Member, Token
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import acl, secret_files, voter_names, wait_for_restore
-from nodeagent.steps.consul.consul_config import CONTAINER, is_name, uses_cloud_auto_join
+from nodeagent.steps.consul.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
 from nodeagent.steps.records import kv_keys
 
 # Machines that reboot, or are started by hand, are back within this time. `nodeagent recover` gives
 # up the servers that are not, so it is not suggested any earlier.
-LOST_FOR_GOOD_S = 900.0
+SUGGEST_RECOVER_AFTER_S = 900.0
 # Cloud auto-join also finds the node itself. Consul counts a join to itself as a success, and stops
 # retrying until it is restarted. With one restart a minute on each node, a whole cluster stays
 # within the clouds' rate limits.
@@ -111,7 +111,7 @@ class QuorumState:
 
 def observe(spec: NodeSpec, host: Host) -> QuorumState:
     """Query Consul for its members and its leader, then for what matters with or without one."""
-    address = address_of(spec, host)
+    address = node_address(spec, host)
     members = host.consul.members()
     state = QuorumState(address, leader="", members=members)
     try:
@@ -159,7 +159,7 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
             return replace(state, is_token_known=is_known, is_own_token_unknown=is_own_token)
     # SRV records are also served from stale state, so they count only together with a leader and a
     # read that went through it.
-    keys = kv_keys.Keys(spec.key_prefix)
+    keys = kv_keys.KvKeys(spec.key_prefix)
     node = host.network.hostname()
     entries = host.consul.get(*keys.readable(node, is_server=spec.is_server))
     leaving = keys.leaving(node)
@@ -224,7 +224,7 @@ def _with_join_addresses(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
     addresses: list[str] = []
     unresolved: list[str] = []
     for entry in dict.fromkeys(server_names(spec.join)):
-        if not is_name(entry):
+        if not is_dns_name(entry):
             addresses.append(entry)
             continue
         resolved = host.resolver.addresses(entry)
@@ -256,7 +256,7 @@ def _find_key_problem(spec: NodeSpec, host: Host, state: QuorumState) -> str:
         return ""
     name = secret_files.certificate_names(spec, "")[0]  # the one that all servers have
     for server in servers:
-        refusal = host.consul.greet(server, name)
+        refusal = host.consul.probe_tls(server, name)
         if refusal:
             return f"no encrypted connection to the server at {server}: {refusal}"
     return ""
@@ -272,7 +272,7 @@ def _find_gossip_key_problem(host: Host, state: QuorumState) -> str:
         return ""
     rotation = int(host.clock.monotonic())
     peer = others[rotation % len(others)]
-    if not host.consul.knock(peer):
+    if not host.consul.probe_gossip(peer):
         return ""
     return (
         f"{peer} cannot decrypt this node's gossip: the key that it uses, of "
@@ -294,7 +294,7 @@ def diff(spec: NodeSpec, state: QuorumState) -> Plan:
     present = {member.address for member in state.other_live_members}
     present.add(state.address)
     missing = tuple(address for address in state.join_addresses if address not in present)
-    if missing and any(map(is_name, spec.join)):  # Consul's retry_join has only the addresses
+    if missing and any(map(is_dns_name, spec.join)):  # Consul's retry_join has only the addresses
         return change(JoinConsul(missing))
     server_addresses = {member.address for member in state.live_servers}
     server_count = len(server_addresses)
@@ -373,7 +373,7 @@ def _wait_for_servers(
         lost_for_s = state.lost_grace.elapsed_s()
         if lost_for_s is None:
             return change(state.lost_grace.start())
-        if lost_for_s >= LOST_FOR_GOOD_S:
+        if lost_for_s >= SUGGEST_RECOVER_AFTER_S:
             details += "; if servers are gone for good: nodeagent recover"
             code = "quorum-lost-for-good"
     awaited = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
@@ -404,7 +404,7 @@ def _non_voters_warning(state: QuorumState) -> str:
 def _acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
     """Return the changes that update the cluster's ACLs. The anonymous token's rights come last."""
     changes: list[Change] = []
-    cluster_policies = acl.policies(spec)
+    cluster_policies = acl.cluster_policies(spec)
     node_policies = acl.current_node_policies(spec, acls.policies)
     for policy in cluster_policies + node_policies:
         if acls.policies.get(policy.name) != policy.digest:
@@ -414,7 +414,7 @@ def _acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
             changes.append(PutToken(token))
     for token in acls.stale_tokens:
         changes.append(DeleteToken(token.accessor, token.description))
-    anonymous = acls.tokens.get(acl.ANONYMOUS)
+    anonymous = acls.tokens.get(acl.ANONYMOUS_ACCESSOR)
     everybody = cluster_policies[0].name
     if anonymous is not None and everybody not in anonymous.policies:
         names = sorted({*anonymous.policies, everybody})

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.converge.changes import WriteSecret
-from nodeagent.converge.cluster_changes import IssueCertificate, MakeNodeToken
+from nodeagent.converge.cluster_changes import CreateNodeToken, IssueCertificate
 from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done
 from nodeagent.errors import HostError, Problem, Secret, SpecError
@@ -29,7 +29,7 @@ from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Certificate
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
-from nodeagent.spec.secrets import Keys, NodeTokens, Secrets, ServerSecrets, WorkerSecrets
+from nodeagent.spec.secrets import DerivedKeys, NodeTokens, Secrets, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul.consul_state import read_if_private
@@ -47,7 +47,7 @@ class LoadedSecrets:
     """The content of secrets.json, and what derives from it."""
 
     secrets: Secrets
-    keys: Keys
+    keys: DerivedKeys
     authorities: tuple[Certificate, ...]  # the cluster's CAs; the first one signs
     generations: tuple[str, ...] = ()  # of the tokens that servers accept; empty on a worker
 
@@ -155,10 +155,10 @@ def _load_secrets(spec: NodeSpec, host: Host) -> LoadedSecrets:
     generations = []
     if isinstance(node_secrets, ServerSecrets):
         for seed in node_secrets.seeds("tokens"):
-            generations.append(secrets.generation(pki, seed))
+            generations.append(secrets.token_generation(pki, seed))
     return LoadedSecrets(
         node_secrets,
-        keys=secrets.keys(node_secrets, pki),
+        keys=secrets.derive_keys(node_secrets, pki),
         authorities=tuple(authorities),
         generations=tuple(generations),
     )
@@ -194,7 +194,7 @@ def diff(spec: NodeSpec, state: SecretsState) -> Plan:
     generation = "" if spec.is_server else loaded.keys.generation
     if own_tokens is None or (generation and generation not in own_tokens.tokens):
         recovery = _recovery_token(state.files[paths.CONSUL_KEYS])
-        return change(MakeNodeToken(paths.NODE_TOKEN, own_tokens, generation, recovery))
+        return change(CreateNodeToken(paths.NODE_TOKEN, own_tokens, generation, recovery))
     return _update_files(spec, state, loaded, own_tokens)
 
 
@@ -348,7 +348,7 @@ def _key_changes(
     return changes
 
 
-def _has_our_key(keyring: str, keys: Keys) -> bool:
+def _has_our_key(keyring: str, keys: DerivedKeys) -> bool:
     """Whether Consul's keyring holds one of our gossip keys; True if the file is damaged."""
     try:
         known_keys = json_text.parse(keyring)

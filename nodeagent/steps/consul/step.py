@@ -37,24 +37,24 @@ from nodeagent.converge.changes import (
 )
 from nodeagent.converge.cluster_changes import ReloadConsul
 from nodeagent.converge.consul_changes import (
+    ExtractConsulBinary,
     LeaveSystemEngine,
     PullArchive,
-    TakeProgram,
     archive_record,
     recorded_archive,
 )
 from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.errors import Denied, HostError, NoAnswer
+from nodeagent.errors import AccessDenied, HostError, NoAnswer
 from nodeagent.machine import consul_log, json_text
 from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.versions import numbers
-from nodeagent.spec.address import address_of
+from nodeagent.machine.versions import version_numbers
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config, consul_runtime, consul_versions, metadata_access
-from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER, archive_path
+from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER_COMMAND, archive_path
 from nodeagent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState, read_if_private
 from nodeagent.steps.node import dns, service_prerequisites
 
@@ -70,7 +70,7 @@ OUTDATED_KEYS = "Consul's keys"
 
 # For how long Consul or the System Engine may hang before it is restarted. By then a request that
 # depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
-HUNG_S = 180.0
+HANG_GRACE_S = 180.0
 OUTDATED_KEYS_GRACE_S = 20.0
 
 # Since 1.15, a server does not start if this file says that it was down for a week, even if it is
@@ -103,14 +103,14 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
     """Observe what does not depend on Consul's runtime; `_with_runtime_state` adds the rest."""
     in_container = spec.consul.runtime == "container"
     unit_name = paths.SYSTEM_ENGINE_UNIT if in_container else paths.CONSUL_UNIT
-    unit, journal = service_prerequisites.look(unit_name, host)
+    unit, journal = service_prerequisites.observe_unit(unit_name, host)
     agent: ConsulSelf | None = None
     hang = ""
     try:
         agent = host.consul.self()  # this needs neither another node nor a leader
     except NoAnswer:
         hang = CONSUL
-    except Denied:
+    except AccessDenied:
         hang = OUTDATED_KEYS
     config = host.files.read(paths.CONSUL_CONFIG)
     if agent is None:  # perhaps because it has no permission to read the file
@@ -118,7 +118,7 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
     swarm_mode = host.files.read(paths.SWARM_MODE)
     serves_dns = dns.should_consul_listen(host)
     return ConsulState(
-        address=address_of(spec, host),
+        address=node_address(spec, host),
         hostname=host.network.hostname(),
         agent=agent,
         config=config,
@@ -159,7 +159,7 @@ def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> Consu
     if spec.consul.runtime != "container":
         return dataclasses.replace(
             state,
-            binary_source=host.files.read(paths.CONSUL_BINARY_OF),
+            binary_source=host.files.read(paths.CONSUL_BINARY_SOURCE),
             invocation_to_restart=host.files.read(paths.CONSUL_RESTART_PENDING),
             system_engine_drop_in=host.files.read(paths.SYSTEM_ENGINE_DROP_IN),
             metadata=metadata_access.observe(host),
@@ -167,7 +167,7 @@ def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> Consu
     in_engine_marker = host.files.read(paths.CONSUL_IN_ENGINE)
     state = dataclasses.replace(
         state,
-        stays=consul_runtime.stays_in_system_engine(spec, host),
+        stays_in_system_engine=consul_runtime.stays_in_system_engine(spec, host),
         is_leaving_system_engine=bool(in_engine_marker),
         has_conflicting_unit=in_engine_marker is not None
         and host.systemd.unit(paths.CONSUL_UNIT).is_active,
@@ -247,10 +247,10 @@ def diff(spec: NodeSpec, state: ConsulState) -> Plan:
 
 def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
     """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
-    minutes = f"{HUNG_S / 60:.0f} minutes"
+    minutes = f"{HANG_GRACE_S / 60:.0f} minutes"
     reason = f"no answer for {minutes}"
     awaited = f"{state.hang} to answer: it hangs, and is restarted after {minutes} of that"
-    grace_s = HUNG_S
+    grace_s = HANG_GRACE_S
     if state.hang == OUTDATED_KEYS:
         reason = "it has read other keys than this node has now"
         awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds: {reason}"
@@ -291,7 +291,7 @@ def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     may_be_ours = state.config is not None and not state.system_engine_answers
     if state.agent and not _is_running(state.container) and not may_be_ours:
         return _block_on_other_consul(spec, state, state.agent)
-    prerequisite = _check_upgrade_path(spec, state) or program(spec, state)
+    prerequisite = _check_upgrade_path(spec, state) or install_image_or_binary(spec, state)
     if prerequisite:
         return prerequisite
     new_container = _update_config_and_container(spec, state, config)
@@ -300,7 +300,7 @@ def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     assert state.container is not None
     start = _start_container(spec, state, state.container, config)
     plan = start or _await_answer_and_reload(spec, state)
-    if plan.is_done and not (state.stays or state.is_leaving_system_engine):
+    if plan.is_done and not (state.stays_in_system_engine or state.is_leaving_system_engine):
         return change(LeaveSystemEngine(spec.consul.image, state.image_archive))
     return plan
 
@@ -351,8 +351,8 @@ def _handle_crash_loop(state: ConsulState, container: ContainerState) -> Plan:
         restart = RestartContainer(CONTAINER, "its keys or certificates were replaced")
         return change(*state.reload.finish(restart))
     return block(
-        f"Consul does not start: {consul_log.reason_of_end(container.last_lines)}",
-        fix=f"{SYSTEM_DOCKER} logs {CONTAINER}",
+        f"Consul does not start: {consul_log.exit_reason(container.last_lines)}",
+        fix=f"{SYSTEM_DOCKER_COMMAND} logs {CONTAINER}",
     )
 
 
@@ -360,7 +360,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     """Make sure that Consul runs under systemd with this configuration."""
     if state.agent and not state.unit.is_active:
         return _block_on_other_consul(spec, state, state.agent)
-    prerequisite = _check_upgrade_path(spec, state) or program(spec, state)
+    prerequisite = _check_upgrade_path(spec, state) or install_image_or_binary(spec, state)
     if prerequisite:
         return prerequisite
     if state.config != config:
@@ -378,7 +378,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     # Only after a stop, with exit code 1; systemd restarts it otherwise.
     if unit.active == "failed":
         unit = dataclasses.replace(unit, active="inactive")
-    start = service_prerequisites.runs(paths.CONSUL_UNIT, unit, state.journal)
+    start = service_prerequisites.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
     return start or _update_downgrade_drop_in(spec, state) or _await_answer_and_reload(spec, state)
 
 
@@ -429,7 +429,7 @@ def _mark_for_restart(state: ConsulState) -> list[Change]:
 # -- the binary or image
 
 
-def program(spec: NodeSpec, state: ConsulState) -> Plan | None:
+def install_image_or_binary(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return the next plan towards an installed Consul image or binary; None if it is installed.
 
     All of this can be done on a machine that is to become a machine image.
@@ -453,7 +453,7 @@ def program(spec: NodeSpec, state: ConsulState) -> Plan | None:
     return change(
         *_mark_for_restart(state),
         UnpackProgram(archive, paths.CONSUL_BINARY),
-        WriteFile(paths.CONSUL_BINARY_OF, digest, 0o600),
+        WriteFile(paths.CONSUL_BINARY_SOURCE, digest, 0o600),
     )
 
 
@@ -465,7 +465,7 @@ def _install_binary_from_image(spec: NodeSpec, state: ConsulState) -> Plan | Non
             return None
         return change(archive_record(spec.consul.image, state.image_archive.name))
     if state.image_archive is not None:
-        extract: Change = TakeProgram(state.image_archive, spec.consul.image)
+        extract: Change = ExtractConsulBinary(state.image_archive, spec.consul.image)
         if not spec.consul.archive:
             extract = UseArchiveOrPull(extract, state.image_archive, PullArchive(spec.consul.image))
         return change(*_mark_for_restart(state), extract)
@@ -484,8 +484,8 @@ def _other_servers(spec: NodeSpec, state: ConsulState) -> tuple[str, ...]:
 
 def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return the next plan towards a System Engine that has Consul's image; None if it has."""
-    start = service_prerequisites.runs(
-        paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays
+    start = service_prerequisites.ensure_running(
+        paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays_in_system_engine
     )
     if start:
         return start
@@ -563,7 +563,7 @@ def _vulnerability_warning(spec: NodeSpec, version: str) -> str:
 
     No setting works around it (Consul's changelog).
     """
-    major, minor, patch = numbers(f"{version}.0.0")[:3]
+    major, minor, patch = version_numbers(f"{version}.0.0")[:3]
     first_safe_patches = {8: 15, 9: 9, 10: 2}  # of 1.8, 1.9 and 1.10
     first_safe_patch = first_safe_patches.get(minor, 99)
     is_newer = (major, minor) > (1, 10)
@@ -578,7 +578,7 @@ def _block_on_other_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf
     if state.config is not None and _is_this_node(spec, state, agent):
         stop = f"systemctl disable --now {paths.CONSUL_UNIT}"
         if spec.consul.runtime != "container":
-            stop = f"{SYSTEM_DOCKER} rm -f {CONTAINER}"
+            stop = f"{SYSTEM_DOCKER_COMMAND} rm -f {CONTAINER}"
         return block(f"Consul still runs under the other consul.runtime: {description}", fix=stop)
     return block(
         f"another Consul runs here already: {description}",

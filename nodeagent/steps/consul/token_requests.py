@@ -18,11 +18,11 @@ from nodeagent.errors import Secret
 from nodeagent.machine.model import Entries, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.worker_requests import ADMITTED, Request
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
 # For how long a request is left to the leader, whose agent may be stopped or paused.
 LEADER_GRACE_S = 2.0
@@ -38,7 +38,7 @@ class ReceivedTokenRequest:
     node: str  # a live member; somebody else may have written the request in its name
     key: str
     index: int  # of the KV entry, for the check-and-set that answers it
-    content: Request
+    content: TokenRequest
     unsealed_secret: Secret | None = None  # None if it was sealed for another cluster
 
 
@@ -81,7 +81,7 @@ def _leave_to_leader(
 
     The more requests there are, the longer that period is.
     """
-    if host.consul.leader().partition(":")[0] == address_of(spec, host):
+    if host.consul.leader().partition(":")[0] == node_address(spec, host):
         return OpenTokenRequests()
     oldest_index = str(min(request.index for request in unanswered))
     grace = GracePeriod.observe(host, paths.REQUEST_SEEN)
@@ -111,8 +111,8 @@ def _requests_of_live_members(
         if match is None:
             continue
         node = match[1] or match[2]
-        if node not in living_nodes or not re.fullmatch(NODE_NAME, node):
+        if node not in living_nodes or not re.fullmatch(NODE_NAME_PATTERN, node):
             continue
-        content = Request.parse(entry.value)
+        content = TokenRequest.parse(entry.value)
         if content is not None and content.answer != ADMITTED:
             yield ReceivedTokenRequest(node, key, entry.index, content)

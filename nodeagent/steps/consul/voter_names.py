@@ -16,7 +16,7 @@ from nodeagent import paths
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Member, Raft
 from nodeagent.machine.protocols import Files
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
 
 def parse(text: str | None) -> dict[str, str]:
@@ -39,9 +39,9 @@ def dump(recorded: Mapping[str, str], voters: Mapping[str, str]) -> str:
     return json.dumps(names, indent=2, sort_keys=True) + "\n"
 
 
-def add_to(raft: Raft, members: Iterable[Member], files: Files) -> Raft:
+def with_peer_names(raft: Raft, members: Iterable[Member], files: Files) -> Raft:
     """Return `raft` with its peers' names; a peer without a known name keeps its address as one."""
-    names = by_address(
+    names = names_by_address(
         {peer.id: peer.address for peer in raft.peers},
         record=files.read(paths.VOTER_NAMES),
         gossip=files.read(paths.CONSUL_MEMBERS),
@@ -51,7 +51,7 @@ def add_to(raft: Raft, members: Iterable[Member], files: Files) -> Raft:
     return replace(raft, peers=tuple(peers))
 
 
-def by_address(
+def names_by_address(
     addresses: Mapping[str, str],
     *,
     record: str | None,
@@ -80,4 +80,4 @@ def by_address(
 
 def _is_node_name(name: str) -> bool:
     """Whether a node can have this name. Others choose it, and it is printed in a command."""
-    return re.fullmatch(NODE_NAME, name) is not None
+    return re.fullmatch(NODE_NAME_PATTERN, name) is not None

@@ -16,9 +16,9 @@ from nodeagent.converge.plan import Plan, block, change, wait
 from nodeagent.machine.model import Member
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.steps.records.backup_records import Progress, Restored
+from nodeagent.steps.records.backup_records import RestoreProgress, RestoreRecord
 
-RESTORE = StartTransientUnit(
+START_RESTORE = StartTransientUnit(
     paths.RESTORE_UNIT,
     "restore the cluster from its backup",
     (str(paths.LAUNCHER), "restore-here"),
@@ -29,11 +29,11 @@ RESTORE = StartTransientUnit(
 class UnfinishedRestore:
     """A restore that has not finished yet."""
 
-    progress: Progress
+    progress: RestoreProgress
     is_running: bool
 
 
-def is_to_restore(spec: Spec, host: Host) -> bool:
+def needs_restore(spec: Spec, host: Host) -> bool:
     """Whether this server has to restore a backup.
 
     The key `restore` stays in its spec for ever, so it counts only until the server is in a Swarm.
@@ -43,7 +43,7 @@ def is_to_restore(spec: Spec, host: Host) -> bool:
     return not host.files.exists(paths.SWARM_MODE)
 
 
-def seating_server(restored: Restored, members: Iterable[Member]) -> str:
+def assigning_server(restored: RestoreRecord, members: Iterable[Member]) -> str:
     """Return the one server that assigns the saved labels of lost nodes to replacement nodes."""
     servers = [member.name for member in members if member.server and member.alive]
     return restored.node if restored.node in servers else min(servers, default="")
@@ -51,11 +51,11 @@ def seating_server(restored: Restored, members: Iterable[Member]) -> str:
 
 def observe(spec: NodeSpec, host: Host) -> UnfinishedRestore | None:
     """Return None if there is nothing to restore, or the restore has finished."""
-    if not is_to_restore(spec, host):
+    if not needs_restore(spec, host):
         return None
     # Read first, because the unit reports "done" before it ends.
     is_running = host.systemd.unit(paths.RESTORE_UNIT).is_active
-    progress = Progress.parse(host.files.read(paths.RESTORE_PROGRESS))
+    progress = RestoreProgress.parse(host.files.read(paths.RESTORE_PROGRESS))
     return None if progress.is_done else UnfinishedRestore(progress, is_running)
 
 
@@ -63,7 +63,7 @@ def diff(restore: UnfinishedRestore) -> Plan:
     """Start the restore if it does not run; otherwise wait or block as its progress says."""
     progress = restore.progress
     if not restore.is_running:
-        return change(RESTORE)
+        return change(START_RESTORE)
     if progress.fix:
         return block(progress.message, fix=progress.fix)
     return wait(progress.message)

@@ -36,9 +36,14 @@ from nodeagent.converge.plan import Plan, block, change, done, wait
 from nodeagent.machine import dockerd_flags
 from nodeagent.machine.model import EngineInfo, SwarmInfo
 from nodeagent.spec import daemon_json_rules, engine_options
-from nodeagent.spec.engine_options import Options, Record
+from nodeagent.spec.engine_options import EngineOptionsRecord, Options
 from nodeagent.steps.engine import network_db
-from nodeagent.steps.engine.engine_state import QUIET_LINE, EngineState, Pending, awaits_restart
+from nodeagent.steps.engine.engine_state import (
+    ROUTINE_LOG_LINE,
+    EngineState,
+    PendingAction,
+    awaits_restart,
+)
 
 # How long an Engine may take to show options that it has reloaded.
 RELOAD_DEADLINE_S = 10.0
@@ -47,10 +52,10 @@ RELOAD_DEADLINE_S = 10.0
 # -- writing a new file
 
 
-def begin_change(state: EngineState, record: Record, merged: Options) -> Plan:
+def begin_change(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
     """Validate the options `merged`, and write them to daemon.json as unconfirmed."""
     text = engine_options.dump(merged)
-    if record.refused == _attempt_digest(state, text):
+    if record.failed_attempt == _attempt_digest(state, text):
         return _keep_last_good_file(state, record)
     if state.candidate != text:
         return change(WriteFile(paths.OPTIONS_CANDIDATE, text, 0o600))
@@ -61,8 +66,8 @@ def begin_change(state: EngineState, record: Record, merged: Options) -> Plan:
             fix=f"edit engine in {paths.SPEC} or {paths.DAEMON_JSON}",
         )
     if _is_reverted_before_restart(state, record, merged):
-        ended = record.without_trial()
-        reverted = replace(ended, options=record.kept, before={})
+        ended = record.without_unconfirmed()
+        reverted = replace(ended, options=record.good_options, previous_options={})
         return change(
             _restore_good_file(record),
             _write_record(reverted),
@@ -76,23 +81,27 @@ def _attempt_digest(state: EngineState, text: str) -> str:
     return engine_options.digest(state.daemon_json, text, state.version)
 
 
-def _keep_last_good_file(state: EngineState, record: Record) -> Plan:
+def _keep_last_good_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
     """These options have failed before: have the Engine run with the last good ones, and block."""
     plan = activate_file(state, record)
     if not plan.is_done:
         return plan
-    if not record.blames_options:  # then they may be tried again
-        without_refusal = replace(record, refused="", words="", is_open=False)
+    if not record.is_failure_caused_by_options:  # then they may be tried again
+        without_refusal = replace(
+            record, failed_attempt="", engine_error="", is_cause_unknown=False
+        )
         return change(_write_record(without_refusal))
     return block(
         f"the Engine is back on its last good options, because it does not run with those of "
-        f"{paths.SPEC}: {record.words}",
+        f"{paths.SPEC}: {record.engine_error}",
         fix=f"edit engine in {paths.SPEC} or {paths.DAEMON_JSON}",
         code="options-rolled-back",
     )
 
 
-def _is_reverted_before_restart(state: EngineState, record: Record, merged: Options) -> bool:
+def _is_reverted_before_restart(
+    state: EngineState, record: EngineOptionsRecord, merged: Options
+) -> bool:
     """Whether the spec reverts the unconfirmed file before the Engine has read it.
 
     The Engine has then run with the good file all along, and needs no restart. This does not apply
@@ -107,11 +116,11 @@ def _is_reverted_before_restart(state: EngineState, record: Record, merged: Opti
         return False
     if not action.at_s or state.is_restarted:
         return False
-    good_options = engine_options.parse(record.good)
+    good_options = engine_options.parse(record.good_text)
     return engine_options.is_same(good_options, merged)
 
 
-def _write_new_file(state: EngineState, record: Record, merged: Options) -> Plan:
+def _write_new_file(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
     """Write the new file. The record comes first, so a kill in between leaves the old file."""
     changes: list[Change] = []
     if state.record is None and state.daemon_json is not None:
@@ -127,13 +136,15 @@ def _write_new_file(state: EngineState, record: Record, merged: Options) -> Plan
     return change(*changes)
 
 
-def _unconfirmed_record(state: EngineState, record: Record, merged: Options) -> Record:
+def _unconfirmed_record(
+    state: EngineState, record: EngineOptionsRecord, merged: Options
+) -> EngineOptionsRecord:
     """Return the record for a new, unconfirmed file.
 
     If the current file is unconfirmed too, a rollback restores the one that worked before both.
     """
     file_options = state.file_options
-    flat_file = engine_options.flat(file_options)
+    flat_file = engine_options.flatten(file_options)
     current_ours: Options = {}
     for key, value in flat_file.items():
         if record.is_ours(key, value):
@@ -142,17 +153,17 @@ def _unconfirmed_record(state: EngineState, record: Record, merged: Options) -> 
     kept = current_ours
     good = state.daemon_json
     if _is_file_unconfirmed(state, record):
-        kept = record.kept
-        good = record.good
+        kept = record.good_options
+        good = record.good_text
     text = engine_options.dump(merged)
-    return Record(
-        options=engine_options.ours(merged, file_options, record),
-        before=current_ours,
-        kept=kept,
-        good=good,
-        trial=engine_options.digest(text),
+    return EngineOptionsRecord(
+        options=engine_options.our_options(merged, file_options, record),
+        previous_options=current_ours,
+        good_options=kept,
+        good_text=good,
+        unconfirmed_digest=engine_options.digest(text),
         attempt=_attempt_digest(state, text),
-        since=record.since,
+        confirmed_at=record.confirmed_at,
     )
 
 
@@ -169,31 +180,31 @@ def _is_reload_enough(state: EngineState, merged: Options) -> bool:
     return engine_options.is_reloadable(state.file_options, merged, has_store=may_have_store)
 
 
-def roll_back(state: EngineState, record: Record) -> Plan:
+def roll_back(state: EngineState, record: EngineOptionsRecord) -> Plan:
     """The Engine does not run with the unconfirmed file: restore the good one, then record why."""
     if _is_file_unconfirmed(state, record):
         return change(mark_restart_pending(), _restore_good_file(record))
-    refused = Record(
-        options=record.kept,
-        good=record.good,
-        refused=record.attempt,
-        words=record.fault,
-        since=0.0,  # the good options have yet to show that they work
+    refused = EngineOptionsRecord(
+        options=record.good_options,
+        good_text=record.good_text,
+        failed_attempt=record.attempt,
+        engine_error=record.rollback_reason,
+        confirmed_at=0.0,  # the good options have yet to show that they work
     )
     return change(_write_record(refused))
 
 
-def _restore_good_file(record: Record) -> Change:
+def _restore_good_file(record: EngineOptionsRecord) -> Change:
     """Restore the file that the Engine ran with before the change."""
-    if record.good is None:
+    if record.good_text is None:
         return RemoveFile(paths.DAEMON_JSON)
-    return WriteFile(paths.DAEMON_JSON, record.good, KEEP_MODE)
+    return WriteFile(paths.DAEMON_JSON, record.good_text, KEEP_MODE)
 
 
 # -- activating the current file
 
 
-def activate_file(state: EngineState, record: Record) -> Plan:
+def activate_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
     """daemon.json is right: have the Engine run with it, and verify that it does."""
     return (
         _repair_pending_marker(state, record)
@@ -207,21 +218,23 @@ def activate_file(state: EngineState, record: Record) -> Plan:
     )
 
 
-def _repair_pending_marker(state: EngineState, record: Record) -> Plan | None:
+def _repair_pending_marker(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Complete or remove a `PendingAction` that a kill has left half written, if there is one."""
     action = state.pending_action
     if action is None and state.pending is not None:
         return change(RemoveFile(paths.ENGINE_RESTART_PENDING))  # an earlier release wrote it
     if action is None or action.at_s:
         return None
-    if record.trial and not _is_file_unconfirmed(state, record):  # the file could never be written
-        ended = record.without_trial()
-        reverted = replace(ended, options=record.before)
+    if record.unconfirmed_digest and not _is_file_unconfirmed(
+        state, record
+    ):  # the file could never be written
+        ended = record.without_unconfirmed()
+        reverted = replace(ended, options=record.previous_options)
         return change(_write_record(reverted), RemoveFile(paths.ENGINE_RESTART_PENDING))
     return change(mark_pending("restart", state))
 
 
-def _handle_failed_start(state: EngineState, record: Record) -> Plan | None:
+def _handle_failed_start(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Decide whether the options are to blame for a failed or hanging start.
 
     Returns None if the start has not failed, or nothing follows from it for the options.
@@ -232,7 +245,7 @@ def _handle_failed_start(state: EngineState, record: Record) -> Plan | None:
         )
     is_unresponsive = state.info is None and state.is_start_overdue
     if not state.has_read_file:  # then this start says nothing about the new file
-        may_interrupt = bool(record.refused) or not state.unit.is_active
+        may_interrupt = bool(record.failed_attempt) or not state.unit.is_active
         if state.is_down or (is_unresponsive and may_interrupt):
             return change(_restart_engine())
 
@@ -242,11 +255,11 @@ def _handle_failed_start(state: EngineState, record: Record) -> Plan | None:
         return None
     if state.has_read_file and _is_file_unconfirmed(state, record):
         fault = _exit_reason(state.journal) or f"no answer within {state.deadline_s:.0f} s"
-        failed = replace(record, fault=fault)
+        failed = replace(record, rollback_reason=fault)
         return change(_write_record(failed))
-    is_back_on_good_file = bool(record.refused) and not record.since
-    if is_back_on_good_file and not record.is_open:  # and does not run with that either
-        inconclusive = replace(record, is_open=True)
+    is_back_on_good_file = bool(record.failed_attempt) and not record.confirmed_at
+    if is_back_on_good_file and not record.is_cause_unknown:  # and does not run with that either
+        inconclusive = replace(record, is_cause_unknown=True)
         return change(_write_record(inconclusive))
     return None
 
@@ -272,7 +285,7 @@ def _start_unit(state: EngineState) -> Plan | None:
     return None
 
 
-def _reload_or_restart(state: EngineState, record: Record) -> Plan | None:
+def _reload_or_restart(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Have a running Engine read the new file, by a reload or by a restart; None if it has.
 
     A member of a Swarm is left to the step `restart`, which restarts one Engine at a time.
@@ -282,7 +295,7 @@ def _reload_or_restart(state: EngineState, record: Record) -> Plan | None:
         return None
     if action.kind == "reload":
         return _plan_reload(state, record)
-    if record.refused:  # a rollback does not wait for the restart lock
+    if record.failed_attempt:  # a rollback does not wait for the restart lock
         return change(_restart_engine())
     if state.info is None:
         return wait("docker.service to answer on its socket")
@@ -291,7 +304,7 @@ def _reload_or_restart(state: EngineState, record: Record) -> Plan | None:
     return change(_restart_engine())
 
 
-def _plan_reload(state: EngineState, record: Record) -> Plan:
+def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
     """Reload the Engine, or mark a restart as pending where a reload would not work."""
     if state.confirmed_run and state.unit.invocation not in state.confirmed_run:
         # Somebody has restarted it, with another file.
@@ -317,7 +330,7 @@ def _wait_for_answer(state: EngineState) -> Plan | None:
     return wait("docker.service to answer on its socket")
 
 
-def _verify_options(state: EngineState, record: Record) -> Plan | None:
+def _verify_options(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Handle options that the running Engine shows differently from daemon.json; else None."""
     assert state.info is not None
     mismatch = _first_mismatch(state, record, state.info)
@@ -326,7 +339,7 @@ def _verify_options(state: EngineState, record: Record) -> Plan | None:
     if _has_just_reloaded(state):
         return wait("the Engine to show its new options")
     if _is_file_unconfirmed(state, record):
-        failed = replace(record, fault=mismatch.message)
+        failed = replace(record, rollback_reason=mismatch.message)
         return change(_write_record(failed))
     return block(mismatch.message, fix=mismatch.fix)
 
@@ -338,17 +351,17 @@ def _has_just_reloaded(state: EngineState) -> bool:
     return state.now_s - action.at_s < RELOAD_DEADLINE_S
 
 
-def _confirm_options(state: EngineState, record: Record) -> Plan | None:
+def _confirm_options(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Record that the Engine runs with this file, and remove the markers; None if that is done."""
-    needs_confirmation = bool(record.options or record.refused)
-    is_undated = needs_confirmation and not record.since
-    if record.trial or is_undated:
-        ended = record.without_trial()
-        confirmed = replace(ended, since=state.wall_s)
+    needs_confirmation = bool(record.options or record.failed_attempt)
+    is_undated = needs_confirmation and not record.confirmed_at
+    if record.unconfirmed_digest or is_undated:
+        ended = record.without_unconfirmed()
+        confirmed = replace(ended, confirmed_at=state.wall_s)
         return change(_write_record(confirmed))
     if state.store_missed and state.store_ready:
         # Containers whose network was missing are started only when the Engine starts again.
-        return change(mark_pending("restart", state), RemoveFile(paths.STORE_MISSED))
+        return change(mark_pending("restart", state), RemoveFile(paths.CLUSTER_STORE_MISSED))
     if state.pending is not None:
         return change(RemoveFile(paths.ENGINE_RESTART_PENDING))
     run = run_digest(state, state.file_options)
@@ -360,14 +373,14 @@ def _confirm_options(state: EngineState, record: Record) -> Plan | None:
 # -- the record and the markers on disk
 
 
-def _write_record(record: Record) -> Change:
+def _write_record(record: EngineOptionsRecord) -> Change:
     """Record what was done to daemon.json."""
     return WriteFile(paths.ENGINE_RECORD, record.dump(), 0o600)
 
 
 def mark_pending(kind: str, state: EngineState) -> Change:
     """Write a `PendingAction` of this kind, with the current time."""
-    pending = Pending(kind, state.now_s)
+    pending = PendingAction(kind, state.now_s)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
@@ -376,7 +389,7 @@ def mark_restart_pending() -> Change:
 
     In a Swarm, the step `restart` carries it out once the node holds the restart lock.
     """
-    pending = Pending("restart", 0)
+    pending = PendingAction("restart", 0)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
 
 
@@ -393,11 +406,11 @@ def run_digest(state: EngineState, options: Options) -> str:
     return f"{engine_options.digest(text)} {state.unit.invocation}\n"
 
 
-def _is_file_unconfirmed(state: EngineState, record: Record) -> bool:
+def _is_file_unconfirmed(state: EngineState, record: EngineOptionsRecord) -> bool:
     """Whether daemon.json is a new file that the Engine has not yet been seen to run with."""
-    if not record.trial:
+    if not record.unconfirmed_digest:
         return False
-    return record.trial == engine_options.digest(state.daemon_json)
+    return record.unconfirmed_digest == engine_options.digest(state.daemon_json)
 
 
 def _is_swarm_member(state: EngineState, swarm: SwarmInfo) -> bool:
@@ -414,7 +427,7 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
 
     dockerd prints the reason as plain text, and one of its threads may log a line after that.
     """
-    crash = dockerd_flags.crash_in(journal)
+    crash = dockerd_flags.last_crash_message(journal)
     if crash:
         return f"it crashed: {crash}"
     newest_first = journal[::-1]
@@ -422,7 +435,7 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
         if not line.startswith(("time=", "docker.service:")):
             return line
     for line in newest_first:
-        if not QUIET_LINE.search(line):
+        if not ROUTINE_LOG_LINE.search(line):
             return line
     return ""
 
@@ -444,7 +457,9 @@ class _Mismatch:
         return f"{find_flag}; then systemctl restart docker.service"
 
 
-def _first_mismatch(state: EngineState, record: Record, info: EngineInfo) -> _Mismatch | None:
+def _first_mismatch(
+    state: EngineState, record: EngineOptionsRecord, info: EngineInfo
+) -> _Mismatch | None:
     """Return the first option that the Engine shows differently from daemon.json."""
     mismatch = _swarm_mismatch(state, info)
     if mismatch is not None:
@@ -467,9 +482,9 @@ def _swarm_mismatch(state: EngineState, info: EngineInfo) -> _Mismatch | None:
         return None
     firewall = info.options.get("firewall-backend")
     options = {**file_options, "firewall-backend": firewall}
-    flags = engine_options.flags(state.unit.command)
+    flags = engine_options.parse_flags(state.unit.command)
     flag_values = engine_options.flag_values(flags)
-    if not daemon_json_rules.has_firewall_without_swarm(options, flag_values, info.version):
+    if not daemon_json_rules.has_swarm_incompatible_firewall(options, flag_values, info.version):
         return None
     return _Mismatch(
         "firewall-backend",
@@ -478,14 +493,18 @@ def _swarm_mismatch(state: EngineState, info: EngineInfo) -> _Mismatch | None:
     )
 
 
-def _option_mismatch(state: EngineState, record: Record, info: EngineInfo) -> _Mismatch | None:
+def _option_mismatch(
+    state: EngineState, record: EngineOptionsRecord, info: EngineInfo
+) -> _Mismatch | None:
     """Return the first of our options that the Engine has another value for."""
-    flat_file = engine_options.flat(state.file_options)
+    flat_file = engine_options.flatten(state.file_options)
     for name, value in flat_file.items():
         if not record.is_ours(name, value):
             continue
         shown = info.options.get(name, value)  # GET /info does not show them all
-        if engine_options.plain(shown) != engine_options.plain(value):
+        if engine_options.normalize_for_comparison(
+            shown
+        ) != engine_options.normalize_for_comparison(value):
             return _Mismatch(
                 name,
                 f"the Engine runs with {name} {json.dumps(shown)} although {paths.DAEMON_JSON} "
@@ -494,7 +513,7 @@ def _option_mismatch(state: EngineState, record: Record, info: EngineInfo) -> _M
     return None
 
 
-def _done_with_summary(state: EngineState, record: Record, suffix: str = "") -> Plan:
+def _done_with_summary(state: EngineState, record: EngineOptionsRecord, suffix: str = "") -> Plan:
     """Report the Engine's version and log driver, and containers that keep older log settings."""
     driver = ""
     if state.info is not None:
@@ -512,13 +531,13 @@ def _done_with_summary(state: EngineState, record: Record, suffix: str = "") -> 
 
 
 def _containers_with_older_log_settings(
-    state: EngineState, record: Record, driver: str
+    state: EngineState, record: EngineOptionsRecord, driver: str
 ) -> list[str]:
     """Return the containers that were created before our options, and have other log settings."""
     our_opts = engine_options.log_opts(record.options)
     containers: list[str] = []
     for name, log in state.logs:
-        is_older = log.made < record.since
+        is_older = log.created_at < record.confirmed_at
         has_our_opts = our_opts.items() <= log.opts.items()
         has_our_settings = has_our_opts and log.driver == driver
         if is_older and not has_our_settings:

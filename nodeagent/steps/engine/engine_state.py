@@ -16,7 +16,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine.model import EngineInfo, LogSettings, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.engine_options import Options
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import network_db
@@ -42,14 +42,14 @@ JOURNAL_LINES = 200
 
 # dockerd's lines in the journal: the first one of each start (moby cmd/dockerd/daemon.go), and
 # those that report no problem.
-FIRST_LINE = 'msg="Starting up"'
-QUIET_LINE = re.compile(r"level=(info|debug|trace) ")
+STARTUP_LINE = 'msg="Starting up"'
+ROUTINE_LOG_LINE = re.compile(r"level=(info|debug|trace) ")
 
 DOCKER_SNAP = "snap.docker.dockerd.service"
 
 
 @dataclass(frozen=True)
-class Pending:
+class PendingAction:
     """The reload or restart that the Engine needs after a change of daemon.json.
 
     It is kept on disk, because the agent can be killed at any time. `kind` is `restart` or `reload`
@@ -62,7 +62,7 @@ class Pending:
     at_s: float
 
     @classmethod
-    def parse(cls, text: str | None) -> Pending | None:
+    def parse(cls, text: str | None) -> PendingAction | None:
         """Return the action in a marker's text; None for no text, or that of an earlier release."""
         match = re.fullmatch(r"(restart|reload|reloaded) ([0-9]{1,11}([.][0-9]*)?)\n", text or "")
         if match is None:
@@ -74,7 +74,7 @@ class Pending:
         return f"{self.kind} {self.at_s:.3f}\n"
 
 
-def awaits_restart(pending: Pending | None) -> bool:
+def awaits_restart(pending: PendingAction | None) -> bool:
     """Whether the Engine has to be restarted before it has its new options."""
     return pending is not None and pending.kind == "restart"
 
@@ -116,9 +116,9 @@ class EngineState:
         return engine_options.parse(self.daemon_json)
 
     @property
-    def pending_action(self) -> Pending | None:
+    def pending_action(self) -> PendingAction | None:
         """The reload or restart that the Engine still needs, or whose result is yet to be seen."""
-        return Pending.parse(self.pending)
+        return PendingAction.parse(self.pending)
 
     @property
     def is_restarted(self) -> bool:
@@ -126,7 +126,7 @@ class EngineState:
         action = self.pending_action
         if action is None or action.kind != "restart":
             return False
-        return self.unit.began_s > action.at_s
+        return self.unit.started_at_s > action.at_s
 
     @property
     def has_read_file(self) -> bool:
@@ -161,14 +161,14 @@ class EngineState:
     def is_start_overdue(self) -> bool:
         """Whether it was started longer ago than a start may take."""
         is_started = self.unit.is_active or self.unit.active == "activating"
-        runs_for_s = self.now_s - self.unit.began_s
+        runs_for_s = self.now_s - self.unit.started_at_s
         return is_started and runs_for_s > self.deadline_s
 
     @property
     def deadline_s(self) -> float:
         """How long this Engine may take to start."""
         usual_s = START_DEADLINE_S
-        if engine_options.names_store(self.daemon_json):
+        if engine_options.has_cluster_store(self.daemon_json):
             usual_s = START_WITH_STORE_DEADLINE_S
         extra_s = min(self.unit.cpu_s * EXTRA_S_PER_CPU_S, MAX_EXTRA_S)
         return usual_s + extra_s
@@ -186,7 +186,7 @@ def observe(spec: NodeSpec, host: Host) -> EngineState:
     chosen_mode = mode.decide(spec, host, state.info)
     state = replace(state, mode=chosen_mode, mtus=overlay_mtu.observe(spec, host))
     if state.mode.is_classic:
-        state = replace(state, address=address_of(spec, host))
+        state = replace(state, address=node_address(spec, host))
     if state.info is not None:
         return _with_log_settings(state, host)
     if state.unit.active == "failed" or state.unit.restarts:
@@ -212,9 +212,9 @@ def _observe_files_and_unit(host: Host) -> EngineState:
         wall_s=host.clock.now(),
         candidate=host.files.read(paths.OPTIONS_CANDIDATE),
         original=host.files.read(paths.ORIGINAL_DAEMON_JSON),
-        dns=dns.servers(host),
-        store_ready=host.files.exists(paths.STORE_READY),
-        store_missed=host.files.exists(paths.STORE_MISSED),
+        dns=dns.servers_for_containers(host),
+        store_ready=host.files.exists(paths.CLUSTER_STORE_READY),
+        store_missed=host.files.exists(paths.CLUSTER_STORE_MISSED),
         confirmed_run=host.files.read(paths.ENGINE_RAN) or "",
         has_snap=has_snap,
     )
@@ -222,11 +222,13 @@ def _observe_files_and_unit(host: Host) -> EngineState:
 
 def _with_program_checks(state: EngineState, host: Host) -> EngineState:
     """Add whether dockerd supports Consul and accepts the candidate; no Engine has to run."""
-    if engine_options.names_store(state.daemon_json):
+    if engine_options.has_cluster_store(state.daemon_json):
         has_consul = host.engine_program.has_consul()
         state = replace(state, has_consul=has_consul)
     if state.candidate is not None and state.unit.exists:
-        validation_error = host.engine_program.refusal(paths.OPTIONS_CANDIDATE, state.unit.command)
+        validation_error = host.engine_program.validation_error(
+            paths.OPTIONS_CANDIDATE, state.unit.command
+        )
         state = replace(state, validation_error=validation_error)
     return state
 
@@ -262,7 +264,7 @@ def _with_journal(state: EngineState, host: Host) -> EngineState:
     if not state.has_broken_network_db:
         return state
     data_root = engine_options.data_root(state.daemon_json, state.unit.command)
-    db_path = data_root / network_db.STORE
+    db_path = data_root / network_db.DB_FILE
     has_copy = host.files.exists(network_db.moved_path(db_path))
     return replace(
         state,
@@ -279,7 +281,7 @@ def _last_two_starts(journal: tuple[str, ...]) -> tuple[str, ...]:
     """
     starts: list[int] = []  # by the index of their first line
     for index, line in enumerate(journal):
-        if FIRST_LINE in line:
+        if STARTUP_LINE in line:
             starts.append(index)
     if len(starts) < 2:
         return journal

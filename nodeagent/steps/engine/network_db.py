@@ -16,10 +16,10 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import RenameOutsideSandbox, RestartUnit
 from nodeagent.converge.plan import Plan, block, change
-from nodeagent.machine.dockerd_flags import NETWORK_STORE
+from nodeagent.machine.dockerd_flags import NETWORK_DB
 
-STORE = NETWORK_STORE  # below the Engine's data-root
-OWN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
+DB_FILE = NETWORK_DB  # below the Engine's data-root
+BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
 _BRIDGE_TWICE = re.compile(r"conflicts with network \w+ \(\w+\): networks have same bridge name")
 
 
@@ -42,7 +42,7 @@ def plan_reset(db_path: Path, networks: tuple[str, ...], *, is_moved_away: bool)
     restart = RestartUnit(paths.ENGINE_UNIT, "its network database was moved away")
     if is_moved_away:
         return change(restart)
-    user_networks = sorted(set(networks) - OWN_NETWORKS)
+    user_networks = sorted(set(networks) - BUILTIN_NETWORKS)
     if not networks or user_networks:
         names = f" ({', '.join(user_networks)})" if user_networks else ""
         return block(

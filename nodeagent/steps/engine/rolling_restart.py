@@ -25,10 +25,10 @@ from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.engine.engine_state import Pending, awaits_restart
-from nodeagent.steps.node.identity import NODE_NAME
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Turn
+from nodeagent.steps.engine.engine_state import PendingAction, awaits_restart
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateSlot
 from nodeagent.steps.swarm import hostname_mismatch, mode
 
 # Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
@@ -42,7 +42,7 @@ class RestartState:
     """What is pending on this node, who holds the lock, and which servers are up."""
 
     node: str  # this node's name, under which it takes the lock
-    pending: Pending | None  # what the Engine has yet to do about its options
+    pending: PendingAction | None  # what the Engine has yet to do about its options
     began_s: float  # when the Engine was started last, by the monotonic clock
     lock: Entry | None  # None: nobody has ever taken it
     managers: Mapping[str, bool]  # on servers: whether each Swarm manager is reachable, by name
@@ -73,15 +73,15 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
     engine = host.systemd.unit(paths.ENGINE_UNIT)
     state = RestartState(
         node=host.network.hostname(),
-        pending=Pending.parse(pending_text),
-        began_s=engine.began_s,
+        pending=PendingAction.parse(pending_text),
+        began_s=engine.started_at_s,
         lock=_read_lock(spec, host),
         managers={},
         needs_reboot=_is_reboot_due(spec, host),
         is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
         hostname=hostname_mismatch.observe(host),
     )
-    if host.files.exists(paths.STORE_MISSED):
+    if host.files.exists(paths.CLUSTER_STORE_MISSED):
         is_classic = _is_classic(spec, host)
         state = replace(state, store_missed=is_classic)
     has_something_to_do = state.needs_reboot or state.pending is not None
@@ -103,15 +103,15 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
 
 
 def _read_lock(spec: NodeSpec, host: Host) -> Entry | None:
-    key = Keys(spec.key_prefix).restart_lock
+    key = KvKeys(spec.key_prefix).restart_lock
     entries = host.consul.get(key)
     return entries.get(key)
 
 
 def _other_node_being_updated(spec: NodeSpec, host: Host) -> str:
     """Return the other node that is being updated; "" for none, or if its update has failed."""
-    key = Keys(spec.key_prefix).update_turn
-    slot = Turn.parse(host.consul.get(key).get(key, ABSENT).value)
+    key = KvKeys(spec.key_prefix).update_slot
+    slot = UpdateSlot.parse(host.consul.get(key).get(key, ABSENT).value)
     is_being_updated = slot.phase in ("drain", "update", "return")
     return slot.node if is_being_updated and slot.node != host.network.hostname() else ""
 
@@ -157,7 +157,7 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
     corrections = hostname_mismatch.plan_restart(hostname)
     if corrections:
         return change(*corrections)
-    key = Keys(spec.key_prefix).restart_lock
+    key = KvKeys(spec.key_prefix).restart_lock
     lock = state.lock or ABSENT
     session = lock.held_by(state.node)
     if not (state.is_restart_due or state.needs_reboot):
@@ -197,7 +197,7 @@ def _holder_name(lock: Entry) -> str:
 
     Root on a worker can write anything into the lock.
     """
-    if re.fullmatch(NODE_NAME, lock.value):
+    if re.fullmatch(NODE_NAME_PATTERN, lock.value):
         return lock.value
     return "another node"
 

@@ -13,7 +13,7 @@ from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.machine import dockerd_flags
 from nodeagent.spec import daemon_json_rules, engine_options
-from nodeagent.spec.engine_options import Options, Record
+from nodeagent.spec.engine_options import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback
 from nodeagent.steps.engine.engine_state import EngineState, observe
@@ -22,7 +22,7 @@ from nodeagent.steps.swarm import overlay_mtu
 
 # The oldest Engine this version is tested with; also the first that knows cgroup v2
 # (https://docs.docker.com/engine/release-notes/20.10/).
-OLDEST = (20, 10)
+MIN_VERSION = (20, 10)
 
 
 def diff(spec: NodeSpec, state: EngineState) -> Plan:
@@ -36,14 +36,14 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
     if unusable is not None:
         return unusable
     try:
-        record = Record.parse(state.record)
+        record = EngineOptionsRecord.parse(state.record)
     except ValueError:
         return block(
             f"{paths.ENGINE_RECORD} does not say which options are nodeagent's",
             fix=f"rm {paths.ENGINE_RECORD}; the options in {paths.DAEMON_JSON} are then yours",
             code="options-record-damaged",
         )
-    if record.fault:
+    if record.rollback_reason:
         return config_rollback.roll_back(state, record)
     try:
         file_options = state.file_options
@@ -70,7 +70,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
 def _block_if_unusable(state: EngineState) -> Plan | None:
     """Block if this machine has no Engine that nodeagent can configure; else return None."""
     if state.unit.load == "masked":
-        fix = service_prerequisites.unmask(paths.ENGINE_UNIT, state.unit.enabled)
+        fix = service_prerequisites.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
         return block("docker.service is masked", fix=fix)
     if state.has_snap:
         return block(
@@ -91,36 +91,38 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
     """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
-        if version and dockerd_flags.version_of(version) < OLDEST:
+        if version and dockerd_flags.major_minor(version) < MIN_VERSION:
             return block(
                 f"Docker Engine {version} is too old",
-                fix=f"install {OLDEST[0]}.{OLDEST[1]} or newer",
+                fix=f"install {MIN_VERSION[0]}.{MIN_VERSION[1]} or newer",
             )
     return None
 
 
-def _merge_options(spec: NodeSpec, state: EngineState, record: Record) -> Options | Plan:
+def _merge_options(
+    spec: NodeSpec, state: EngineState, record: EngineOptionsRecord
+) -> Options | Plan:
     """Return what daemon.json is to hold, or a plan that blocks if this Engine cannot have that.
 
     In a classic Swarm, the Engine gets `cluster-store` once Consul knows its token. The marker for
     that is gone after a reboot, so a `cluster-store` that is in the file already stays there.
     """
     file_options = state.file_options
-    flags = engine_options.flags(state.unit.command)
+    flags = engine_options.parse_flags(state.unit.command)
     classic: Options = {}
     if state.mode.is_classic:
-        is_in_file = file_options.get("cluster-store") == engine_options.STORE_URL
+        is_in_file = file_options.get("cluster-store") == engine_options.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
-        classic = engine_options.classic(state.address, has_store=has_store)
-    has_mtu_option = dockerd_flags.version_of(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
-    is_below_default = state.mtus.for_overlays < overlay_mtu.USUAL
+        classic = engine_options.classic_swarm_options(state.address, has_store=has_store)
+    has_mtu_option = dockerd_flags.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
+    is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
     mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
     merged = engine_options.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)
     if merged.conflict:
         is_classic_option = merged.conflicting_key in classic
         code: ReasonCode = "classic-option-conflict" if is_classic_option else ""
         return block(merged.conflict, fix=merged.fix, code=code)
-    refusal, fix = daemon_json_rules.refusal(
+    refusal, fix = daemon_json_rules.problem_and_fix(
         merged.options,
         state.version,
         has_consul=state.has_consul,
@@ -132,7 +134,7 @@ def _merge_options(spec: NodeSpec, state: EngineState, record: Record) -> Option
     return merged.options
 
 
-def as_found(spec: NodeSpec, state: EngineState) -> Plan:
+def diff_as_found(spec: NodeSpec, state: EngineState) -> Plan:
     """Leave an adopted Engine as it is, and report which of the spec's options it lacks."""
     if state.info is None:
         return wait("docker.service to answer on its socket")
@@ -141,7 +143,7 @@ def as_found(spec: NodeSpec, state: EngineState) -> Plan:
         return change(new_mtu)
     summary = f"Docker Engine {state.info.version}, as found"
     try:
-        merged = _merge_options(spec, state, Record.parse(None))
+        merged = _merge_options(spec, state, EngineOptionsRecord.parse(None))
         present = state.file_options
     except ValueError:
         return done(summary)
@@ -159,14 +161,14 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
     if state.record is None:
         return done("the Engine has no options from nodeagent")
     try:
-        record = Record.parse(state.record)
+        record = EngineOptionsRecord.parse(state.record)
         file_options = state.file_options
     except ValueError as error:
         return block(
             f"{paths.DAEMON_JSON} or {paths.ENGINE_RECORD} cannot be read: {error}",
             fix=f"correct {paths.DAEMON_JSON}, or rm {paths.ENGINE_RECORD}; then try again",
         )
-    owner_options = engine_options.owners_alone(file_options, record)
+    owner_options = engine_options.without_our_options(file_options, record)
     if owner_options != file_options:
         return _restore_owner_options(state, owner_options)
     if state.pending_action is not None and state.unit.is_active:

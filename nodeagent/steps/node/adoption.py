@@ -19,7 +19,7 @@ from nodeagent.machine.model import EngineInfo
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.spec import NodeSpec
 
-ADOPTED = "adopted"  # a key in the service metadata of such a node
+ADOPTED_META_KEY = "adopted"  # a key in the service metadata of such a node
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Adoption:
         return records.parse(cls, text) or cls("", "")
 
     @classmethod
-    def is_of(cls, files: Files, engine: EngineInfo | None) -> bool:
+    def is_adopted_engine(cls, files: Files, engine: EngineInfo | None) -> bool:
         """Whether this Engine is still the member of the Swarm that was adopted."""
         adoption = cls.read(files)
         if adoption is None or engine is None:
@@ -58,7 +58,7 @@ class DeferredState(Generic[Observed]):
     step_state: Observed
 
 
-def deferred(
+def defer_while_as_found(
     step: Step[Observed], as_found: Callable[[NodeSpec, Observed], Plan] | None = None
 ) -> Step[DeferredState[Observed]]:
     """Wrap a step so that, on an adopted node, it reverts its changes and makes none.

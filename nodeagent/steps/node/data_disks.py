@@ -57,7 +57,7 @@ class DisksState:
     has_swarm_state: bool = True  # the Engine's data says that it is in a Swarm
     has_containers: bool = True
     # By unit, the disk that was mounted over the unit's files after it had started:
-    late: Mapping[str, Mount] = field(default_factory=dict)
+    late_mounts: Mapping[str, Mount] = field(default_factory=dict)
     containers: Sequence[str] = ()  # the Engine's, if it is one of those units
 
     def is_disk_missing(self, directory: Path) -> bool:
@@ -65,7 +65,9 @@ class DisksState:
         disk = self.recorded.get(directory)
         if disk is None:
             return False
-        mount_points = [str(mount.place) for mount in self.mounts[directory] if mount.is_mounted]
+        mount_points = [
+            str(mount.mount_point) for mount in self.mounts[directory] if mount.is_mounted
+        ]
         return disk.mount_point not in mount_points
 
     def has_data(self, directory: Path) -> bool:
@@ -82,7 +84,7 @@ class DisksState:
 def observe(host: Host) -> DisksState:
     """Observe this node's data disks; the Engine is queried only if one was mounted late."""
     data_root = mode.data_root(host)
-    containerd_root = root_of_containerd(host.files.read(CONTAINERD_CONFIG))
+    containerd_root = parse_containerd_root(host.files.read(CONTAINERD_CONFIG))
     # The files come first, because accessing them triggers systemd's automounts.
     has_identity = host.files.exists(paths.IDENTITY)
     has_swarm = host.files.exists(data_root / mode.SWARM_STATE)
@@ -119,7 +121,7 @@ def _with_late_mounts(
             if not mount.is_mounted:
                 continue
             unit = host.systemd.unit(unit_name)
-            if unit.is_active and unit.process_s < mount.since_s:
+            if unit.is_active and unit.main_started_at_s < mount.mounted_at_s:
                 late[unit_name] = mount
     containers: Sequence[str] = ()
     if paths.ENGINE_UNIT in late:
@@ -130,10 +132,10 @@ def _with_late_mounts(
             containers = sorted(host.engine.log_settings())
     if paths.ENGINE_UNIT not in late:
         late.pop(CONTAINERD_UNIT, None)
-    return replace(state, late=late, containers=containers)
+    return replace(state, late_mounts=late, containers=containers)
 
 
-def root_of_containerd(config: str | None) -> Path:
+def parse_containerd_root(config: str | None) -> Path:
     """Return the directory in which containerd keeps images, given the text of its config.toml.
 
     `root` is a top-level key, so it comes before the first table. Python 3.10 has no TOML parser.
@@ -146,7 +148,7 @@ def root_of_containerd(config: str | None) -> Path:
 # -- disks that are missing or were mounted late
 
 
-def find_trouble(state: DisksState) -> Plan | None:
+def check_missing_disks(state: DisksState) -> Plan | None:
     """Wait or block if a data disk is missing; None if the node has its data, or never had any."""
     for directory, mounts in state.mounts.items():
         if state.has_data(directory):
@@ -175,13 +177,15 @@ def find_trouble(state: DisksState) -> Plan | None:
 
 def _await_mount(mount: Mount) -> Plan:
     """Wait or block for a mount that is configured for systemd, but not mounted."""
-    if mount.is_awaited:
-        return wait(f"{mount.disk} to be mounted at {mount.place}, where this node's data belongs")
-    mount_point = shlex.quote(str(mount.place))
+    if mount.is_pending:
+        return wait(
+            f"{mount.disk} to be mounted at {mount.mount_point}, where this node's data belongs"
+        )
+    mount_point = shlex.quote(str(mount.mount_point))
     return block(
-        f"the disk with this node's data is not mounted: {mount.disk} at {mount.place}",
+        f"the disk with this node's data is not mounted: {mount.disk} at {mount.mount_point}",
         fix=f"systemctl start {mount_point}; if that disk is gone for good: take it out of "
-        f"{mount.file}, and systemctl daemon-reload",
+        f"{mount.source_file}, and systemctl daemon-reload",
     )
 
 
@@ -197,19 +201,19 @@ def restart_for_late_mounts(state: DisksState) -> Plan | None:
     Blocks if the Engine has created containers meanwhile: they are the owner's, and would be hidden
     after the restart.
     """
-    if not state.late:
+    if not state.late_mounts:
         return None
     if state.containers:
         names = ", ".join(state.containers)
-        units = " ".join(state.late)
+        units = " ".join(state.late_mounts)
         return block(
             "the Engine has started before the disk with its data was mounted, and has made "
             f"containers outside that disk: {names}",
             fix=f"once nobody needs what is in them: systemctl restart {units}",
         )
     restarts = []
-    for unit, mount in state.late.items():
-        reason = f"{mount.disk} was mounted at {mount.place} after its start"
+    for unit, mount in state.late_mounts.items():
+        reason = f"{mount.disk} was mounted at {mount.mount_point} after its start"
         restarts.append(RestartUnit(unit, reason))
     return change(*restarts)
 
@@ -238,7 +242,7 @@ def _innermost_disk(mounts: Sequence[Mount]) -> DataDisk | None:
     mounted = [mount for mount in mounts if mount.is_mounted]
     if not mounted:
         return None
-    return DataDisk(str(mounted[-1].place), mounted[-1].disk)
+    return DataDisk(str(mounted[-1].mount_point), mounted[-1].disk)
 
 
 def _parse_record(text: str | None) -> dict[Path, DataDisk]:

@@ -32,36 +32,36 @@ from nodeagent.converge.changes import (
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.machine.model import Interface, Listener, Rule, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node import service_prerequisites
 from nodeagent.steps.node.resolv_conf import (
     MAX_SERVERS,
     NAMESERVER,
     DnsServers,
-    asks_resolved,
-    servers_in,
+    is_resolved_configured,
+    parse_nameservers,
 )
 
 ADDRESS = "169.254.53.53"  # link-local: unused on the network, and no router forwards it
 INTERFACE = "nodeagent0"
 PORT = 53
-RULE = 102  # of the unit's routing rules, after the metadata block's (100 and 101)
+RULE_PRIORITY = 102  # of the unit's routing rules, after the metadata block's (100 and 101)
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 NSSWITCH = Path("/etc/nsswitch.conf")
 # Exists from systemd-resolved's first start after boot, even while it is being restarted.
-STUB = Path("/run/systemd/resolve/stub-resolv.conf")
-DROP_IN = Path("/etc/systemd/resolved.conf.d/nodeagent.conf")
+STUB_RESOLV_CONF = Path("/run/systemd/resolve/stub-resolv.conf")
+RESOLVED_DROP_IN = Path("/etc/systemd/resolved.conf.d/nodeagent.conf")
 DROP_IN_TEXT = f"""\
 # Put here by nodeagent, which overwrites it: containers ask systemd-resolved on this address.
 [Resolve]
 DNSStubListenerExtra={ADDRESS}
 """
-RESOLVED = "systemd-resolved.service"
+RESOLVED_UNIT = "systemd-resolved.service"
 RESOLVED_USER = "systemd-resolve"
 
-LINE = f"nameserver {ADDRESS}\n"
+NAMESERVER_LINE = f"nameserver {ADDRESS}\n"
 # The servers that Docker gives containers where all of the machine's are on its loopback interface
 # (moby libnetwork/resolvconf, defaultIPv4Dns).
 DOCKER_DEFAULT_SERVERS = ("8.8.8.8", "8.8.4.4")
@@ -97,16 +97,16 @@ class DnsState:
 
 
 def observe(spec: NodeSpec, host: Host) -> DnsState:
-    unit, journal = service_prerequisites.look(paths.DNS_UNIT, host)
+    unit, journal = service_prerequisites.observe_unit(paths.DNS_UNIT, host)
     is_resolved = uses_resolved(host)
-    drop_in = host.files.read(DROP_IN)
+    drop_in = host.files.read(RESOLVED_DROP_IN)
     listeners = host.network.listeners(PORT)
     resolved = Unit("not-found", "inactive")
     if is_resolved or drop_in is not None or _RESOLVED_LISTENER in listeners:
-        resolved = host.systemd.unit(RESOLVED)
+        resolved = host.systemd.unit(RESOLVED_UNIT)
     routed: tuple[str, ...] = ()
     if is_resolved and resolved.is_active:
-        routed = host.resolver.routed(INTERFACE)
+        routed = host.resolver.routing_domains(INTERFACE)
     peers = _peer_networks(spec, host)
     return DnsState(
         unit=unit,
@@ -138,12 +138,12 @@ def diff(spec: NodeSpec, state: DnsState) -> Plan:
         environment += f"PORT={paths.CONSUL_DNS_PORT}\n"
     if state.environment != environment:
         return change(WriteFile(paths.DNS_ENVIRONMENT, environment, 0o600))
-    start = service_prerequisites.runs(paths.DNS_UNIT, state.unit, state.journal)
+    start = service_prerequisites.ensure_running(paths.DNS_UNIT, state.unit, state.journal)
     if start is not None:
         return start
     if INTERFACE not in state.address_interfaces:
         return change(RestartUnit(paths.DNS_UNIT, f"{ADDRESS} is gone"))
-    rules = {rule for rule in state.rules if rule.priority == RULE}
+    rules = {rule for rule in state.rules if rule.priority == RULE_PRIORITY}
     desired_rules = _desired_rules(state.peer_networks)
     if rules != desired_rules or state.unfiltered_interfaces:
         return change(RestartUnit(paths.DNS_UNIT, "other machines could query it"))
@@ -199,30 +199,30 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
     """
     if not state.resolved.is_active:
         if state.resolved.active == "activating":
-            return wait(f"{RESOLVED} to start")
+            return wait(f"{RESOLVED_UNIT} to start")
         return block(
-            f"{RESOLVED} does not run, although this machine's programs ask it for names",
-            fix=f"systemctl restart {RESOLVED}",
+            f"{RESOLVED_UNIT} does not run, although this machine's programs ask it for names",
+            fix=f"systemctl restart {RESOLVED_UNIT}",
         )
     if state.drop_in != DROP_IN_TEXT:
         return change(
             WriteFile(paths.RESOLVED_RESTART_PENDING, state.resolved.invocation, 0o600),
-            WriteFile(DROP_IN, DROP_IN_TEXT, 0o644),
+            WriteFile(RESOLVED_DROP_IN, DROP_IN_TEXT, 0o644),
         )
     if _RESOLVED_LISTENER not in state.listeners:
         if _CONSUL_LISTENER in state.listeners:
-            return wait(f"Consul to leave port {PORT} of {ADDRESS} to {RESOLVED}")
+            return wait(f"Consul to leave port {PORT} of {ADDRESS} to {RESOLVED_UNIT}")
         if state.invocation_to_restart == state.resolved.invocation:
-            return change(RestartUnit(RESOLVED, f"{DROP_IN} changed"))
+            return change(RestartUnit(RESOLVED_UNIT, f"{RESOLVED_DROP_IN} changed"))
         return block(
-            f"{RESOLVED} does not listen on {ADDRESS}, although {DROP_IN} says so",
-            fix=f"journalctl -u {RESOLVED}; then systemctl restart {RESOLVED}",
+            f"{RESOLVED_UNIT} does not listen on {ADDRESS}, although {RESOLVED_DROP_IN} says so",
+            fix=f"journalctl -u {RESOLVED_UNIT}; then systemctl restart {RESOLVED_UNIT}",
         )
     if state.invocation_to_restart is not None:
         return change(RemoveFile(paths.RESOLVED_RESTART_PENDING))
     if spec.domain not in state.routed_domains:
         return change(
-            RestartUnit(paths.DNS_UNIT, f"{RESOLVED} has no routing domain {spec.domain}")
+            RestartUnit(paths.DNS_UNIT, f"{RESOLVED_UNIT} has no routing domain {spec.domain}")
         )
     return done(
         f"names under {spec.domain} resolve through systemd-resolved, for containers on {ADDRESS}"
@@ -272,16 +272,16 @@ def undo(_spec: NodeSpec, state: DnsState) -> Plan:
 def _remove_resolved_listener(state: DnsState) -> Change | None:
     """Return the next change towards a systemd-resolved that does not listen on the address."""
     if state.drop_in is not None:
-        return RemoveFile(DROP_IN)
+        return RemoveFile(RESOLVED_DROP_IN)
     if _RESOLVED_LISTENER in state.listeners:
-        return RestartUnit(RESOLVED, f"{DROP_IN} is gone")
+        return RestartUnit(RESOLVED_UNIT, f"{RESOLVED_DROP_IN} is gone")
     return None
 
 
 def uses_resolved(host: Host) -> bool:
     """Whether the machine's programs use systemd-resolved, even while that is being restarted."""
-    return asks_resolved(
-        has_stub=host.files.exists(STUB),
+    return is_resolved_configured(
+        has_stub=host.files.exists(STUB_RESOLV_CONF),
         resolv_conf=host.files.read(RESOLV_CONF),
         nsswitch=host.files.read(NSSWITCH),
     )
@@ -298,7 +298,7 @@ def should_consul_listen(host: Host) -> bool:
     return _listeners_on_address(listeners) <= {_CONSUL_LISTENER}
 
 
-def servers(host: Host) -> DnsServers:
+def servers_for_containers(host: Host) -> DnsServers:
     """Return the DNS servers for containers, which is the Engine's option `dns`."""
     is_resolved = uses_resolved(host)
     resolv_conf = host.files.read(RESOLV_CONF)
@@ -339,18 +339,18 @@ def forwarders(host: Host) -> DnsServers:
 def with_consul_nameserver(text: str) -> str:
     """Return resolv.conf with Consul as its first server."""
     others_text = without_consul_nameserver(text)
-    return NAMESERVER.sub(lambda first: LINE + first[0], others_text, count=1)
+    return NAMESERVER.sub(lambda first: NAMESERVER_LINE + first[0], others_text, count=1)
 
 
 def without_consul_nameserver(text: str) -> str:
     """Return resolv.conf without our line, byte for byte as others have written it."""
     lines = text.splitlines(keepends=True)
-    return "".join(line for line in lines if line != LINE)
+    return "".join(line for line in lines if line != NAMESERVER_LINE)
 
 
 def _owners_servers(resolv_conf: str | None) -> DnsServers:
     """Return the servers in resolv.conf other than ADDRESS."""
-    servers = servers_in(resolv_conf)
+    servers = parse_nameservers(resolv_conf)
     return tuple(server for server in servers if server != ADDRESS)
 
 
@@ -372,7 +372,7 @@ def _is_reachable_from_containers(server: str) -> bool:
 def _peer_networks(spec: NodeSpec, host: Host) -> PeerNetworks:
     """Return the networks of the default routes' interfaces, and that of the cluster address."""
     interfaces = host.network.interfaces()
-    own_address = address_of(spec, host)
+    own_address = node_address(spec, host)
     uplinks = host.network.uplinks()
     networks = set()
     for interface in interfaces:
@@ -412,7 +412,7 @@ def _desired_rules(peers: PeerNetworks) -> set[Rule]:
         network, _, _interface = peer.partition("@")
         address, _, prefix_length = network.partition("/")
         selectors = {f"src {ADDRESS}", f"dst {address}", f"dstlen {prefix_length}"}
-        rules.add(Rule(RULE, frozenset(selectors), "prohibit"))
+        rules.add(Rule(RULE_PRIORITY, frozenset(selectors), "prohibit"))
     return rules
 
 

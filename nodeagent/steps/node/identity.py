@@ -26,20 +26,22 @@ from nodeagent.converge.changes import RemoveContainer, RestartUnit, StopUnit, W
 from nodeagent.converge.plan import Plan, Step, block, change, done
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text, records
-from nodeagent.machine.model import short_name
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.spec.address import NoAddress, address_of
+from nodeagent.spec.address import NoAddress, node_address
 from nodeagent.spec.spec import NodeSpec, Role
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.node import data_disks
 from nodeagent.steps.node.data_disks import DisksState
 
-NODE_NAME = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"  # RFC 1123; Network.hostname() is lower case
+NODE_NAME_PATTERN = (
+    r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"  # RFC 1123; Network.hostname() is lower case
+)
 
 # Instance ids that identify no machine: cloud-init's defaults for a provider that gives none (its
 # folder sources/), and the fixed ids of cloud-localds and common templates.
-NO_INSTANCE = (
+PLACEHOLDER_INSTANCE_IDS = (
     "iid-datasource",
     "iid-datasource-none",
     "iid-datasource-wsl",
@@ -53,16 +55,20 @@ NO_INSTANCE = (
     "iid-vmware-imc",
 )
 
-HOSTNAME = Path("/etc/hostname")  # the name for the next boot, hostname(5)
+HOSTNAME_FILE = Path("/etc/hostname")  # the name for the next boot, hostname(5)
 
 # The units, and the containers in the System Engine, that use the state on a copied disk.
 STATEFUL_UNITS = (paths.ENGINE_UNIT, paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT)
-_STATEFUL_CONTAINERS = (membership.MANAGER, membership.JOIN, consul_config.CONTAINER)
+_STATEFUL_CONTAINERS = (
+    membership.MANAGER_CONTAINER,
+    membership.JOIN_CONTAINER,
+    consul_config.CONTAINER,
+)
 
 # The format of everything in paths.STATE. Raise it only when an older nodeagent would misread what
 # this one writes: this step then blocks there, and says to install a newer release.
 STATE_FORMAT = 1
-INSTALL_NEWER = "install the release that was here, or a later one"
+FIX_FOR_NEWER_STATE = "install the release that was here, or a later one"
 
 
 class NewerStateError(ValueError):
@@ -70,7 +76,7 @@ class NewerStateError(ValueError):
 
 
 @dataclass(frozen=True)
-class Record:
+class IdentityRecord:
     """The content of identity.json: whose state is on this disk, and how that node was set up."""
 
     cluster: str
@@ -86,7 +92,7 @@ class Record:
     format: str = "1"
 
     @classmethod
-    def parse(cls, text: str) -> Record:
+    def parse(cls, text: str) -> IdentityRecord:
         """Return the record in this text of identity.json.
 
         Raises ValueError if the text is damaged, and its subclass NewerStateError if a newer
@@ -104,7 +110,9 @@ class Record:
     def dump(self) -> str:
         return records.dump(self) + "\n"
 
-    def is_of(self, other: Record, *, in_container: bool, is_original_alive: bool) -> bool:
+    def is_same_machine(
+        self, other: IdentityRecord, *, in_container: bool, is_original_alive: bool
+    ) -> bool:
         """Whether both records describe the same machine.
 
         The instance id decides if both have one. The machine-id alone proves little: it is copied
@@ -128,7 +136,7 @@ class Record:
         return self.product == other.product
 
     def _has_only_new_instance_id(
-        self, other: Record, *, in_container: bool, trusts_hostname: bool
+        self, other: IdentityRecord, *, in_container: bool, trusts_hostname: bool
     ) -> bool:
         """Whether the provider has given the same machine a new instance id.
 
@@ -161,7 +169,9 @@ class IdentityState:
     recorded: str | None  # the text of identity.json; None: there is none yet
     instance: str = ""  # as in the record, but "" for PLACEHOLDER_INSTANCE_IDS
     product: str = ""
-    running: tuple[str, ...] = ()  # those of STATEFUL_UNITS that are running, starting or stopping
+    running_units: tuple[
+        str, ...
+    ] = ()  # those of STATEFUL_UNITS that are running, starting or stopping
     containers: tuple[str, ...] = ()  # ours in the System Engine that have to be removed
     namesake_address: str = ""  # of this disk's original, if that is alive and has the same name
     has_joined_swarm: bool = False
@@ -170,9 +180,9 @@ class IdentityState:
     original_address: str = ""  # of a live machine from whose backup this one may be restored
     disks: DisksState = field(default_factory=DisksState)
 
-    def wanted(self, spec: NodeSpec) -> Record:
+    def desired_record(self, spec: NodeSpec) -> IdentityRecord:
         """Return the record that this machine should have under this spec."""
-        return Record(
+        return IdentityRecord(
             cluster=spec.cluster,
             machine_id=self.machine_id,
             security="on" if spec.is_secured else "off",
@@ -186,17 +196,17 @@ class IdentityState:
             format=str(STATE_FORMAT),
         )
 
-    def copied_from(self, spec: NodeSpec) -> Record | None:
+    def copied_from(self, spec: NodeSpec) -> IdentityRecord | None:
         """Return the record if it describes another machine; None if it describes this one.
 
         Raises ValueError if the record cannot be read.
         """
         if self.recorded is None:
             return None
-        recorded = Record.parse(self.recorded)
-        this_machine = self.wanted(spec)
+        recorded = IdentityRecord.parse(self.recorded)
+        this_machine = self.desired_record(spec)
         is_original_alive = self.original_address != ""
-        if recorded.is_of(
+        if recorded.is_same_machine(
             this_machine, in_container=self.in_container, is_original_alive=is_original_alive
         ):
             return None
@@ -215,10 +225,12 @@ def is_machine_id(text: str) -> bool:
 
 def observe(spec: NodeSpec, host: Host) -> IdentityState:
     """Observe the machine and its disks, and find containers that must not run with their state."""
-    state = replace(look(spec, host), disks=data_disks.observe(host))
+    state = replace(observe_without_daemons(spec, host), disks=data_disks.observe(host))
     unwanted: tuple[str, ...] = ()
-    if data_disks.find_trouble(state.disks):
-        unwanted = (membership.JOIN,)  # it would offer a classic Swarm an Engine without its data
+    if data_disks.check_missing_disks(state.disks):
+        unwanted = (
+            membership.JOIN_CONTAINER,
+        )  # it would offer a classic Swarm an Engine without its data
     if state.recorded is None:
         state = replace(state, namesake_address=_find_live_namesake(state, host))
     elif is_copied(spec, state):
@@ -229,10 +241,10 @@ def observe(spec: NodeSpec, host: Host) -> IdentityState:
     return replace(state, containers=containers)
 
 
-def look(spec: NodeSpec, host: Host) -> IdentityState:
+def observe_without_daemons(spec: NodeSpec, host: Host) -> IdentityState:
     """Return what can be observed while no daemon runs yet, as at boot."""
     try:
-        address = address_of(spec, host)
+        address = node_address(spec, host)
         address_problem = ""
     except NoAddress as error:
         address = ""
@@ -245,7 +257,7 @@ def look(spec: NodeSpec, host: Host) -> IdentityState:
         return host.systemd.unit(unit).active not in ("inactive", "failed", "")
 
     instance = read(paths.INSTANCE_ID)
-    if instance in NO_INSTANCE:
+    if instance in PLACEHOLDER_INSTANCE_IDS:
         instance = ""
     keeps_recorded_name = False
     if spec.role == "worker":
@@ -259,7 +271,7 @@ def look(spec: NodeSpec, host: Host) -> IdentityState:
         instance=instance,
         product=_read_product_uuid(host),
         in_container=host.files.exists(paths.IN_CONTAINER),
-        running=tuple(unit for unit in STATEFUL_UNITS if is_running(unit)),
+        running_units=tuple(unit for unit in STATEFUL_UNITS if is_running(unit)),
         has_joined_swarm=host.files.exists(paths.SWARM_MODE),
         keeps_recorded_name=keeps_recorded_name,
     )
@@ -314,15 +326,15 @@ def _find_live_namesake(state: IdentityState, host: Host) -> str:
 
 def _address_if_consul_answers(address: str, host: Host) -> str:
     """Return the address if Consul's gossip port is reachable there; otherwise ""."""
-    if host.network.reaches(f"{address}:{paths.CONSUL_GOSSIP_PORT}"):
+    if host.network.can_connect(f"{address}:{paths.CONSUL_GOSSIP_PORT}"):
         return address
     return ""
 
 
-def _parse_or_none(text: str | None) -> Record | None:
+def _parse_or_none(text: str | None) -> IdentityRecord | None:
     """Return None for a missing or unreadable record; `diff` reports what is wrong with it."""
     try:
-        return Record.parse(text or "")
+        return IdentityRecord.parse(text or "")
     except ValueError:
         return None
 
@@ -337,27 +349,27 @@ def is_copied(spec: NodeSpec, state: IdentityState) -> bool:
 
 def diff(spec: NodeSpec, state: IdentityState) -> Plan:
     """Record whose state this is; block where the spec or the machine contradicts the record."""
-    if not re.fullmatch(NODE_NAME, state.hostname):
+    if not re.fullmatch(NODE_NAME_PATTERN, state.hostname):
         return block(
             f"the host name {state.hostname!r} cannot name a node: letters, digits and dashes can",
             fix="hostnamectl set-hostname NAME",
         )
     if not state.has_machine_id:
         return block(f"{paths.MACHINE_ID} is empty", fix="systemd-machine-id-setup, then reboot")
-    missing_disk_plan = data_disks.find_trouble(state.disks)
+    missing_disk_plan = data_disks.check_missing_disks(state.disks)
     try:
         copied_from = state.copied_from(spec)
         recorded = None
         if state.recorded is not None:
-            recorded = Record.parse(state.recorded)
+            recorded = IdentityRecord.parse(state.recorded)
     except NewerStateError as error:
-        return block(str(error), fix=INSTALL_NEWER)
+        return block(str(error), fix=FIX_FOR_NEWER_STATE)
     except ValueError:
         return block(
             f"{paths.IDENTITY} does not name the machine that it belongs to",
             fix=f"if this machine has always been in cluster {spec.cluster}: rm {paths.IDENTITY}",
         )
-    if copied_from is not None and (state.running or not missing_disk_plan):
+    if copied_from is not None and (state.running_units or not missing_disk_plan):
         return _quarantine_copied_state(state)
     if missing_disk_plan:
         removals = [RemoveContainer(name) for name in state.containers]
@@ -371,9 +383,9 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
 def _quarantine_copied_state(state: IdentityState) -> Plan:
     """Stop what uses another machine's state, and have that state moved away as at boot."""
     units_to_stop: tuple[str, ...] = ()
-    if state.running:
+    if state.running_units:
         # The socket first: it would start the Engine again.
-        units_to_stop = (paths.ENGINE_SOCKET_UNIT, *state.running)
+        units_to_stop = (paths.ENGINE_SOCKET_UNIT, *state.running_units)
     return change(
         *(RemoveContainer(name) for name in state.containers),
         *(StopUnit(name, "its state is another machine's") for name in units_to_stop),
@@ -396,9 +408,9 @@ def _check_address_and_name(state: IdentityState) -> Plan | None:
     return None
 
 
-def _update_record(spec: NodeSpec, state: IdentityState, recorded: Record | None) -> Plan:
+def _update_record(spec: NodeSpec, state: IdentityState, recorded: IdentityRecord | None) -> Plan:
     """Write or update this node's record; block on settings that a running node cannot change."""
-    record = state.wanted(spec)
+    record = state.desired_record(spec)
     if (spec.consul.port_offset or 0) != paths.CONSUL_OFFSET:
         offset = paths.CONSUL_OFFSET or "no value"
         return block(
@@ -439,7 +451,7 @@ def _update_record(spec: NodeSpec, state: IdentityState, recorded: Record | None
     return done(f"{state.hostname} at {state.address}")
 
 
-def _write_record(record: Record) -> Plan:
+def _write_record(record: IdentityRecord) -> Plan:
     return change(WriteFile(paths.IDENTITY, record.dump(), 0o600))
 
 
@@ -456,12 +468,12 @@ def former_name(spec: NodeSpec, host: Host) -> str:
     hostname = host.network.hostname()
     if recorded.hostname in ("", hostname):
         return ""
-    if not re.fullmatch(NODE_NAME, hostname):
+    if not re.fullmatch(NODE_NAME_PATTERN, hostname):
         return ""
-    next_hostname = (host.files.read(HOSTNAME) or "").strip()
-    if short_name(next_hostname) != hostname:
+    next_hostname = (host.files.read(HOSTNAME_FILE) or "").strip()
+    if short_hostname(next_hostname) != hostname:
         return ""
-    state = look(spec, host)
+    state = observe_without_daemons(spec, host)
     if not state.has_machine_id or not state.keeps_recorded_name:
         return ""
     if state.copied_from(spec) is not None:
@@ -472,7 +484,7 @@ def former_name(spec: NodeSpec, host: Host) -> str:
 def recorded_address(files: Files) -> str:
     """Return this node's address in its cluster; "" where no readable record has one."""
     try:
-        return Record.parse(files.read(paths.IDENTITY) or "{}").address
+        return IdentityRecord.parse(files.read(paths.IDENTITY) or "{}").address
     except (HostError, ValueError):
         return ""
 

@@ -36,7 +36,7 @@ SWAP_V1 = CGROUP / "memory/memory.memsw.limit_in_bytes"
 
 # The files by which systemd-detect-virt(1) detects a container
 # (https://systemd.io/CONTAINER_INTERFACE/).
-CONTAINER_MARKS = (str(paths.IN_CONTAINER), "/run/.containerenv", "/.dockerenv")
+CONTAINER_MARKERS = (str(paths.IN_CONTAINER), "/run/.containerenv", "/.dockerenv")
 
 # The kernel parameters that turn accounting on, and those that turn it off (kernel-parameters.txt).
 ACCOUNTING_PARAMETERS = "cgroup_enable=memory swapaccount=1"
@@ -106,7 +106,7 @@ def observe(_spec: NodeSpec, host: Host) -> KernelState:
         memory,
         swap,
         drop_in,
-        is_container=any(files.exists(Path(marker)) for marker in CONTAINER_MARKS),
+        is_container=any(files.exists(Path(marker)) for marker in CONTAINER_MARKERS),
         release=release,
         boot_id=read_stripped(paths.BOOT_ID),
         command_line=read_stripped(PROC / "cmdline"),

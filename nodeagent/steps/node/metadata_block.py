@@ -45,14 +45,16 @@ def observe(spec: NodeSpec, host: Host) -> MetadataBlockState | None:
     """Return None, and observe nothing, if the spec turns security off."""
     if spec.security == "off":
         return None
-    unit, journal = service_prerequisites.look(paths.METADATA_BLOCK_UNIT, host)
+    unit, journal = service_prerequisites.observe_unit(paths.METADATA_BLOCK_UNIT, host)
     return MetadataBlockState(unit, host.network.rules(), journal)
 
 
 def diff(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
     if spec.security == "off" or state is None:
         return done("security is off: containers can reach the metadata service")
-    start = service_prerequisites.runs(paths.METADATA_BLOCK_UNIT, state.unit, state.journal)
+    start = service_prerequisites.ensure_running(
+        paths.METADATA_BLOCK_UNIT, state.unit, state.journal
+    )
     if start is not None:
         return start
     missing_rules = set(ROUTING_RULES) - set(state.rules)
@@ -61,7 +63,7 @@ def diff(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
     return done("containers cannot reach the metadata service")
 
 
-def as_found(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
+def diff_as_found(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
     """Let an adopted node's containers reach the metadata service: its user-data has no keys."""
     if state is None:
         return diff(spec, state)

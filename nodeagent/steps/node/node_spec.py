@@ -14,7 +14,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import metadata
 from nodeagent.spec import spec as spec_file
-from nodeagent.spec.address import kept_address
+from nodeagent.spec.address import pinned_address
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.consul import consul_runtime
 
@@ -36,7 +36,7 @@ def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpe
         spec = metadata.from_cache(spec, host.files.read(paths.METADATA))
         if metadata.needs_metadata(spec):
             raise HostError("read", paths.METADATA, "the agent has not asked the provider yet")
-    return NodeSpec(consul_runtime.choose(with_address(spec, host), host))
+    return NodeSpec(consul_runtime.resolve_runtime(with_address(spec, host), host))
 
 
 def with_address(spec: Spec, host: Host) -> Spec:
@@ -48,5 +48,5 @@ def with_address(spec: Spec, host: Host) -> Spec:
     except HostError:  # the step `identity` reports it
         return spec
     interfaces = host.network.interfaces()
-    address = kept_address(spec.address, interfaces, identity, is_member=is_member)
+    address = pinned_address(spec.address, interfaces, identity, is_member=is_member)
     return replace(spec, address=address)

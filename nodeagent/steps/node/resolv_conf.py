@@ -18,7 +18,7 @@ NAMESERVER = re.compile(r"^nameserver[ \t]+([^\s;#]+)", re.MULTILINE)
 DnsServers = tuple[str, ...]  # their addresses, in the order in which they are queried
 
 
-def servers_in(resolv_conf: str | None) -> DnsServers:
+def parse_nameservers(resolv_conf: str | None) -> DnsServers:
     """Return the servers that resolv.conf names, which may be more than MAX_SERVERS.
 
     `resolv_conf` is None if the file is missing.
@@ -27,7 +27,9 @@ def servers_in(resolv_conf: str | None) -> DnsServers:
     return tuple(addresses)
 
 
-def asks_resolved(*, has_stub: bool, resolv_conf: str | None, nsswitch: str | None) -> bool:
+def is_resolved_configured(
+    *, has_stub: bool, resolv_conf: str | None, nsswitch: str | None
+) -> bool:
     """Whether the machine's programs resolve names through systemd-resolved.
 
     They do so through the address of its stub in resolv.conf, or through the module `resolve` in
@@ -40,5 +42,5 @@ def asks_resolved(*, has_stub: bool, resolv_conf: str | None, nsswitch: str | No
     modules = hosts_line[1].split() if hosts_line else []
     if "resolve" in modules:
         return True
-    servers = servers_in(resolv_conf)
+    servers = parse_nameservers(resolv_conf)
     return any(server in STUB_SERVERS for server in servers)

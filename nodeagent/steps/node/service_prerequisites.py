@@ -25,7 +25,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec
 
 
-def look(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
+def observe_unit(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
     """Return the unit and, if it has failed, the last lines of its journal."""
     unit = host.systemd.unit(name)
     if unit.has_failed:
@@ -33,7 +33,9 @@ def look(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
     return unit, ()
 
 
-def runs(name: str, unit: Unit, journal: tuple[str, ...], *, at_boot: bool = True) -> Plan | None:
+def ensure_running(
+    name: str, unit: Unit, journal: tuple[str, ...], *, at_boot: bool = True
+) -> Plan | None:
     """Return the next plan towards a running unit; None if it runs.
 
     `journal` has the lines that `observe_unit` returned. With `at_boot` the unit is also enabled.
@@ -56,13 +58,13 @@ def runs(name: str, unit: Unit, journal: tuple[str, ...], *, at_boot: bool = Tru
 def block_if_unavailable(name: str, unit: Unit) -> Plan | None:
     """Return a block if systemd has no such unit, or must not start it; None if it can."""
     if unit.load == "masked":
-        return block(f"{name} is masked", fix=unmask(name, unit.enabled))
+        return block(f"{name} is masked", fix=unmask_command(name, unit.enabled))
     if not unit.exists:
         return block(f"{name} is not installed", fix="nodeagent install")
     return None
 
 
-def unmask(name: str, file_state: str) -> str:
+def unmask_command(name: str, file_state: str) -> str:
     """Return the command that unmasks a unit, given its UnitFileState.
 
     A runtime mask, which lasts until the next boot, is not removed by a plain `systemctl unmask`.

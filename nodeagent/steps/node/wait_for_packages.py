@@ -21,7 +21,7 @@ from nodeagent.spec.spec import NodeSpec
 
 def _check_packages(files: Files) -> Plan | None:
     """Return a wait or a block while apt has not installed the packages; None once it has."""
-    is_apt_running = files.is_held(paths.PACKAGES_PENDING)
+    is_apt_running = files.is_locked(paths.PACKAGES_PENDING)
     if not files.exists(paths.PACKAGES_PENDING):
         return None
     has_cloud_init = files.exists(paths.CLOUD_INIT_ENABLED)

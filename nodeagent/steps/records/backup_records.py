@@ -84,7 +84,7 @@ class FormerNode:
 
 
 @dataclass(frozen=True)
-class Restored:
+class RestoreRecord:
     """Which backup this cluster was restored from, and which of its nodes are still missing."""
 
     sha256: str  # of the backup's file
@@ -100,12 +100,12 @@ class Restored:
     workers: tuple[str, ...] = ()  # the Swarm node ids of the backup's workers; 0.2.0 writes none
 
     @classmethod
-    def parse(cls, text: str) -> Restored | None:
+    def parse(cls, text: str) -> RestoreRecord | None:
         return records.parse(cls, text)
 
 
 @dataclass(frozen=True)
-class Summary:
+class BackupSummary:
     """The state of the backups as this node last read it (paths.BACKUP_SUMMARY); world-readable."""
 
     every_s: int = 0  # 0: the spec asks for no backups
@@ -115,17 +115,17 @@ class Summary:
     tried_at: Seconds = 0.0  # the last attempt, whether it succeeded or not
     has_command: bool = False  # the spec has `backups.send`
     # What has failed. It contains each key of `BackupIndex.failures`, which `diagnose` relies on.
-    trouble: Annotated[str, Key("trouble")] = ""
+    error: Annotated[str, Key("trouble")] = ""
     # The former nodes whose labels no new machine has yet, as text.
     unassigned: Annotated[str, Key("vacant")] = ""
 
     @classmethod
-    def parse(cls, text: str | None) -> Summary | None:
+    def parse(cls, text: str | None) -> BackupSummary | None:
         return records.parse(cls, text)
 
 
 @dataclass(frozen=True)
-class Progress:
+class RestoreProgress:
     """How far the restore has got on this server (paths.RESTORE_PROGRESS)."""
 
     # It completes "waits for", or says what blocks the restore.
@@ -134,5 +134,5 @@ class Progress:
     is_done: bool = False
 
     @classmethod
-    def parse(cls, text: str | None) -> Progress:
+    def parse(cls, text: str | None) -> RestoreProgress:
         return records.parse(cls, text) or cls()

@@ -18,15 +18,15 @@ from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Service, SwarmNode
 from nodeagent.machine.terminal_text import one_line
 
-HOLD_LABEL = "nodeagent.drain"
-MOVE_S = 300  # by default, new tasks that are not running by then are given up
-LONGEST_MOVE_S = 3600
+CORDON_LABEL = "nodeagent.drain"
+MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up
+MAX_MOVE_TIMEOUT_S = 3600
 #: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.
-ABLE = {"drains": "yes"}
+DRAIN_SUPPORT_META = {"drains": "yes"}
 _MAX_MESSAGE_LENGTH = 600
 
 # The reasons for which a node is drained.
-ASKED = "asked"  # by `nodeagent drain`
+MANUAL = "asked"  # by `nodeagent drain`
 LEAVE = "leave"
 OPTIONS = "options"  # an adopted Engine is restarted to get the spec's options
 REBOOT = "reboot"
@@ -38,25 +38,27 @@ SHUTDOWN_REASONS = (REBOOT, SHUTDOWN, TERMINATION_NOTICE)  # such a drain ends a
 
 def supports_drains(registration: Service | None) -> bool:
     """Whether a server handles drain requests, by its entry in the catalogue."""
-    return registration is not None and ABLE.items() <= registration.meta.items()
+    return registration is not None and DRAIN_SUPPORT_META.items() <= registration.meta.items()
 
 
 @dataclass(frozen=True)
-class Request:
+class DrainRequest:
     """A request to move all tasks off a node."""
 
     id: str  # new for each request
-    why: Annotated[str, records.Key("why")]
+    reason: Annotated[str, records.Key("why")]
     # The node's id in Consul, so that the request does not apply to a new machine of the same name.
     machine_id: Annotated[str, records.Key("machine")] = ""
-    timeout_s: Annotated[int, records.Key("within_s")] = MOVE_S  # for new tasks to start running
+    timeout_s: Annotated[int, records.Key("within_s")] = (
+        MOVE_TIMEOUT_S  # for new tasks to start running
+    )
     is_forced: bool = False  # drain the node even if a new task does not run
 
     def dump(self) -> str:
         return records.dump(self)
 
     @classmethod
-    def parse(cls, text: str) -> Request | None:
+    def parse(cls, text: str) -> DrainRequest | None:
         """Read what `dump` returned; None for anything else, also if a key is missing."""
         try:
             data = json_text.parse(text)
@@ -66,13 +68,13 @@ class Request:
         has_all_keys = data.keys() >= records.to_json(request).keys()
         if not has_all_keys or not re.fullmatch("[0-9]{1,20}", request.id):
             return None
-        if request.why not in (ASKED, LEAVE, OPTIONS, *SHUTDOWN_REASONS):
+        if request.reason not in (MANUAL, LEAVE, OPTIONS, *SHUTDOWN_REASONS):
             return None
-        return replace(request, timeout_s=min(request.timeout_s, LONGEST_MOVE_S))
+        return replace(request, timeout_s=min(request.timeout_s, MAX_MOVE_TIMEOUT_S))
 
 
 @dataclass(frozen=True)
-class Answer:
+class DrainStatus:
     """The progress of a drain request, as the servers report it."""
 
     id: str  # of the request
@@ -83,7 +85,7 @@ class Answer:
         return records.dump(self)
 
     @classmethod
-    def parse(cls, text: str) -> Answer | None:
+    def parse(cls, text: str) -> DrainStatus | None:
         """Read what `dump` returned, with the message cut to one line; None for anything else."""
         status = records.parse(cls, text)
         if status is None:
@@ -92,31 +94,33 @@ class Answer:
 
 
 @dataclass(frozen=True)
-class Hold:
+class Cordon:
     """Says that a server keeps new tasks off a node, and how to undo that."""
 
     id: str  # of the request
-    why: Annotated[str, records.Key("why")]
-    had: Annotated[str, records.Key("had")]  # restored when the drain ends
-    has: Annotated[str, records.Key("has")]  # set by the server; any other was set by the owner
+    reason: Annotated[str, records.Key("why")]
+    original_availability: Annotated[str, records.Key("had")]  # restored when the drain ends
+    availability: Annotated[
+        str, records.Key("has")
+    ]  # set by the server; any other was set by the owner
     since: records.Seconds  # since 1970
     # The services that cannot move, by name, each with the reason.
     unmovable: Annotated[Mapping[str, str], records.Key("stay")] = field(default_factory=dict)
     problem: Annotated[str, records.Key("trouble")] = ""  # why draining would degrade a service
 
     @classmethod
-    def of(cls, node: SwarmNode) -> Hold | None:
+    def from_node(cls, node: SwarmNode) -> Cordon | None:
         """Return the cordon in a node's label; None if the label is missing or damaged."""
-        return records.parse(cls, node.labels.get(HOLD_LABEL))
+        return records.parse(cls, node.labels.get(CORDON_LABEL))
 
     def added_to(self, labels: Mapping[str, str]) -> dict[str, str]:
         """Return a node's labels together with the label for this cordon."""
-        return {**labels, HOLD_LABEL: records.dump(self)}
+        return {**labels, CORDON_LABEL: records.dump(self)}
 
 
-def owners_availability(node: SwarmNode) -> str:
+def availability_without_cordon(node: SwarmNode) -> str:
     """Return the availability that the owner has given a node, whether it is cordoned or not."""
-    cordon = Hold.of(node)
-    if cordon is None or cordon.has != node.availability:
+    cordon = Cordon.from_node(node)
+    if cordon is None or cordon.availability != node.availability:
         return node.availability
-    return cordon.had
+    return cordon.original_availability

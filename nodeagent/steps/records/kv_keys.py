@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Keys:
+class KvKeys:
     """The cluster's keys in Consul's KV store. The ACL policies say who may use which."""
 
     prefix: str
@@ -18,36 +18,36 @@ class Keys:
         """
         if is_server:
             return (self.prefix,)
-        own_prefixes = (self.of_node(node), self.first_request(node), self.restart_lock)
+        own_prefixes = (self.node_prefix(node), self.first_token_request(node), self.restart_lock)
         return (f"{self.prefix}worker/", *own_prefixes)
 
     @property
-    def state(self) -> str:
+    def server_secrets(self) -> str:
         """The servers' secrets; the key exists from the first rotation on."""
         return f"{self.prefix}secrets/state"
 
     @property
-    def for_workers(self) -> str:
+    def worker_secrets(self) -> str:
         """The part of the servers' secrets that workers need."""
         return f"{self.prefix}worker/secrets"
 
     @property
-    def published(self) -> str:
+    def ingress_services(self) -> str:
         """The services that the Swarm publishes on every node."""
         return f"{self.prefix}worker/published"
 
     @property
-    def update_turn(self) -> str:
+    def update_slot(self) -> str:
         """Which node is being updated. Servers write it, and all nodes read it."""
         return f"{self.prefix}worker/updates"
 
     @property
-    def set_aside(self) -> str:
+    def drained_nodes(self) -> str:
         """The nodes that were drained or paused by hand; workers cannot see that in the Swarm."""
         return f"{self.prefix}worker/set-aside"
 
     @property
-    def stranded(self) -> str:
+    def unschedulable_tasks(self) -> str:
         """The services whose tasks have left a node and run nowhere; workers cannot see that."""
         return f"{self.prefix}worker/stranded"
 
@@ -90,7 +90,7 @@ class Keys:
         return f"{self.prefix}swarm/moves/"
 
     @property
-    def no_earlier_moves(self) -> str:
+    def no_legacy_moves(self) -> str:
         """Exists once the Swarm has no task left that release 0.2.0 has moved."""
         return f"{self.prefix}swarm/no-earlier-moves"
 
@@ -107,7 +107,7 @@ class Keys:
         """The version of this service that the Swarm has refused to update, and why."""
         return f"{self.moves}{service_id}/refused"
 
-    def applied(self, node: str) -> str:
+    def applied_secrets(self, node: str) -> str:
         """The serial of the secrets that this node uses."""
         return f"{self.prefix}nodes/{node}/secrets"
 
@@ -119,63 +119,63 @@ class Keys:
         """The release of nodeagent that this server offers to all nodes, as `VERSION SHA256`."""
         return f"{self.releases}{node}"
 
-    def engine(self, node: str) -> str:
+    def server_swarm_id(self, node: str) -> str:
         """The Swarm node id of a server that is to be promoted to manager; it writes it itself."""
         return f"{self.prefix}swarm/engines/{node}"
 
-    def of_node(self, node: str) -> str:
+    def node_prefix(self, node: str) -> str:
         """The prefix of what this node and the servers may write, and no other node."""
         return f"{self.prefix}nodes/{node}/"
 
     def leaving(self, node: str) -> str:
         """The phase of a node that leaves on purpose (asked | drained | left), and its Swarm id."""
-        return f"{self.of_node(node)}leaving"
+        return f"{self.node_prefix(node)}leaving"
 
-    def drain(self, node: str) -> str:
+    def drain_request(self, node: str) -> str:
         """The request to drain this node: see drain_records.py."""
-        return f"{self.of_node(node)}drain"
+        return f"{self.node_prefix(node)}drain"
 
-    def drained(self, node: str) -> str:
+    def drain_status(self, node: str) -> str:
         """The progress of that request, as the servers report it."""
-        return f"{self.of_node(node)}moved"
+        return f"{self.node_prefix(node)}moved"
 
     def traits(self, node: str) -> str:
         """What this node publishes from its spec: see node_traits.py."""
-        return f"{self.of_node(node)}traits"
+        return f"{self.node_prefix(node)}traits"
 
     def refused_labels(self, node: str) -> str:
         """Why this node has not been given a label that it has requested."""
-        return f"{self.of_node(node)}refused-labels"
+        return f"{self.node_prefix(node)}refused-labels"
 
-    def updates(self, node: str) -> str:
+    def update_report(self, node: str) -> str:
         """This node's report of its updates: see update_records.py."""
-        return f"{self.of_node(node)}updates"
+        return f"{self.node_prefix(node)}updates"
 
     def timeline(self, node: str) -> str:
         """How long each part of this node's last boot took."""
-        return f"{self.of_node(node)}timeline"
+        return f"{self.node_prefix(node)}timeline"
 
     def changes(self, node: str) -> str:
         """The last changes of this node, as text for people."""
-        return f"{self.of_node(node)}changes"
+        return f"{self.node_prefix(node)}changes"
 
-    def sketch(self, role: str) -> str:
+    def peer_digest(self, role: str) -> str:
         """The digest of a healthy node of this role, for its peers. Servers write it."""
         return f"{self.prefix}worker/sketch" if role == "worker" else f"{self.prefix}servers-sketch"
 
-    def offered_sketch(self, node: str) -> str:
+    def offered_digest(self, node: str) -> str:
         """Where a worker writes its own digest, for a server to publish."""
-        return f"{self.of_node(node)}sketch"
+        return f"{self.node_prefix(node)}sketch"
 
-    def gone(self, node: str) -> str:
+    def absence(self, node: str) -> str:
         """For how long this node has been observed to be gone."""
         return f"{self.prefix}gone/{node}"
 
-    def first_request(self, node: str) -> str:
+    def first_token_request(self, node: str) -> str:
         """Where a new worker requests its token; anyone with workers' user-data can write it."""
         return f"{self.prefix}enrol/{node}"
 
-    def next_request(self, node: str) -> str:
+    def next_token_request(self, node: str) -> str:
         """Where a node requests its next token; nobody else can write there."""
         return f"{self.prefix}nodes/{node}/token"
 

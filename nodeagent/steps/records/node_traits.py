@@ -25,7 +25,7 @@ class Traits:
     def parse(cls, text: str) -> Traits | None:
         """Read what `dump` returned; None for anything else, which root on a worker can write."""
         traits = records.parse(cls, text)
-        if traits is None or value_types.labels_fault(traits.labels) is not None:
+        if traits is None or value_types.labels_error_hint(traits.labels) is not None:
             return None
         return traits
 

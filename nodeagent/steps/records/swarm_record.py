@@ -36,7 +36,7 @@ class _StoredRecord:
 
 
 @dataclass(frozen=True)
-class Record:
+class SwarmRecord:
     """The progress of the cluster's only `swarm init`, and which server runs it."""
 
     phase: Phase
@@ -46,7 +46,7 @@ class Record:
     worker_token: Secret = Secret("")  # only in the entry for workers
 
     @classmethod
-    def parse(cls, entry: Entry | None) -> Record | None:
+    def parse(cls, entry: Entry | None) -> SwarmRecord | None:
         """Return None for a missing key; raises ValueError if the key holds no valid record."""
         if entry is None:
             return None
@@ -65,7 +65,7 @@ def record_text(phase: Phase, node: str, swarm_id: str | None = None) -> str:
 
 
 @dataclass(frozen=True)
-class Keys:
+class SwarmKeys:
     """The keys of the record, the join tokens and the join locks in Consul's KV store."""
 
     state: str  # the record; only servers can read it
@@ -75,7 +75,7 @@ class Keys:
     second_join_lock: str  # held by a second joining server, while the Swarm has one manager
 
     @classmethod
-    def of(cls, spec: Spec) -> Keys:
+    def from_spec(cls, spec: Spec) -> SwarmKeys:
         return cls(
             state=f"{spec.key_prefix}swarm/state",
             worker_entry=f"{spec.key_prefix}worker/swarm",

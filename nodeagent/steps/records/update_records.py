@@ -23,58 +23,62 @@ _MAX_LINE_LENGTH = 200
 
 
 @dataclass(frozen=True)
-class Update:
+class UpdateHistoryEntry:
     """One update of a machine, for `nodeagent timeline`; times are in s since 1970."""
 
     slot_number: Annotated[int, records.Key("turn")]
-    began: Annotated[float, records.Key("began")]
-    made: Annotated[tuple[str, ...], records.Key("made")]  # such as `docker.io 26.1.5 to 28.5.2`
-    ended: Annotated[float, records.Key("ended")]  # 0: it is running, or was interrupted
+    began_at: Annotated[float, records.Key("began")]
+    installed: Annotated[
+        tuple[str, ...], records.Key("made")
+    ]  # such as `docker.io 26.1.5 to 28.5.2`
+    ended_at: Annotated[float, records.Key("ended")]  # 0: it is running, or was interrupted
     error: str
 
 
 @dataclass(frozen=True, kw_only=True)
-class Work:
+class UpdateJobState:
     """What nodeagent-update.service knows of this machine. Nothing else writes the file."""
 
     checked_at: Annotated[float, records.Key("looked")]  # for updates, in s since 1970
     due: tuple[str, ...]
     held: tuple[str, ...] = ()  # updates that are held back until the owner acts
     stops_containers: bool  # installing the due updates does
-    trouble: Annotated[str, records.Key("trouble")]  # why the last check for updates failed
+    check_error: Annotated[str, records.Key("trouble")]  # why the last check for updates failed
     last_slot: Annotated[int, records.Key("turn")]  # the number of the last slot that it has used
     check_serial: Annotated[int, records.Key("look")] = 0  # of the slot, as of the last check
     # The id of the boot in which an update has made a reboot necessary; "" for none.
     boot_needing_reboot: Annotated[str, records.Key("reboot_in")]
-    history: tuple[Update, ...]
+    history: tuple[UpdateHistoryEntry, ...]
 
     def dump(self) -> str:
         return records.dump(self) + "\n"
 
     @classmethod
-    def parse(cls, text: str | None) -> Work:
+    def parse(cls, text: str | None) -> UpdateJobState:
         """Read what `dump` returned; NEVER_RUN for a file that is missing or damaged."""
         state = records.parse(cls, text)
         if state is None:
             return NEVER_RUN
         history = tuple(
-            replace(update, made=_short_lines(update.made), error=_short_line(update.error))
+            replace(
+                update, installed=_short_lines(update.installed), error=_short_line(update.error)
+            )
             for update in state.history
         )
         return replace(
             state,
             due=_short_lines(state.due),
             held=_short_lines(state.held),
-            trouble=_short_line(state.trouble),
+            check_error=_short_line(state.check_error),
             history=history,
         )
 
 
-NEVER_RUN = Work(
+NEVER_RUN = UpdateJobState(
     checked_at=0.0,
     due=(),
     stops_containers=False,
-    trouble="",
+    check_error="",
     last_slot=0,
     boot_needing_reboot="",
     history=(),
@@ -111,7 +115,7 @@ class UpdateReport:
 
 
 @dataclass(frozen=True)
-class Turn:
+class UpdateSlot:
     """Which node is being updated, and how far that has come. The phases are:
 
     - "": the slot is free.
@@ -127,7 +131,7 @@ class Turn:
     since: float = 0.0  # when the slot began, in s since 1970
     availability: str = ""  # the node's in the Swarm, to be restored; "": it is not drained
     missing_tasks: Annotated[int, records.Key("lacking")] = 0  # in the Swarm, when the slot began
-    trouble: Annotated[str, records.Key("trouble")] = ""  # why no other node is updated
+    problem: Annotated[str, records.Key("trouble")] = ""  # why no other node is updated
     requests: Mapping[str, str] = field(default_factory=dict)  # those accepted, by node
     # The nodes whose requests have yet to be fulfilled.
     requesting_nodes: Annotated[tuple[str, ...], records.Key("asking")] = ()
@@ -139,7 +143,7 @@ class Turn:
         return records.dump(self)
 
     @classmethod
-    def parse(cls, text: str) -> Turn:
+    def parse(cls, text: str) -> UpdateSlot:
         """Read what `dump` returned, in any release; anything else counts as a free slot."""
         return records.parse(cls, text) or cls()
 

@@ -17,10 +17,10 @@ from typing import Annotated
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.machine import records
-from nodeagent.machine.durations import span
+from nodeagent.machine.durations import format_duration
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, Request
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm.members_state import (
     MembersState,
     departures,
@@ -54,20 +54,20 @@ def _grace_period_s(spec: NodeSpec, state: MembersState, node: str) -> int | Non
     after_s = spec.reaper.after_s
     if not is_disposable(spec, state, node):
         return after_s
-    request = Request.parse(state.entry(Keys(spec.key_prefix).drain(node)).value)
-    if request is not None and request.why in (SHUTDOWN, TERMINATION_NOTICE):
+    request = DrainRequest.parse(state.entry(KvKeys(spec.key_prefix).drain_request(node)).value)
+    if request is not None and request.reason in (SHUTDOWN, TERMINATION_NOTICE):
         return 0
     return min(DISPOSABLE_GRACE_S, after_s or DISPOSABLE_GRACE_S)
 
 
 def absent_nodes(spec: NodeSpec, state: MembersState) -> Iterator[tuple[str, Absence | None]]:
     """Yield each node that is gone without having left, with its record if it has a valid one."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     leavers = departures(spec, state)
     left = {leaver.node for leaver in leavers if leaver.has_left}
     for node in node_names(spec, state):
         if state.is_gone(node) and node not in left:
-            yield node, records.parse(Absence, state.entry(keys.gone(node)).value)
+            yield node, records.parse(Absence, state.entry(keys.absence(node)).value)
 
 
 def overdue_nodes(spec: NodeSpec, state: MembersState) -> Iterator[str]:
@@ -104,9 +104,9 @@ def is_removal_near(spec: NodeSpec, state: MembersState) -> bool:
 
 def update_absence_records(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Yield the changes that bring the absence records in Consul up to date."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     for node in node_names(spec, state):
-        key = keys.gone(node)
+        key = keys.absence(node)
         if key in state.entries and not state.is_gone(node):
             yield DeleteKeys((key,), f"{node} is back")
     for node, absence in absent_nodes(spec, state):
@@ -134,15 +134,15 @@ def _describe_absence(spec: NodeSpec, state: MembersState, node: str, gone_s: fl
     """Say for how long a node has been gone, or why the provider objects to removing it."""
     objection = state.provider_objections.get(node)
     if not objection:
-        return f"{node} has been gone for {span(gone_s)}"
+        return f"{node} has been gone for {format_duration(gone_s)}"
     reason = f"{node} is gone, and {spec.reaper.evidence} does not confirm it: "
     return reason + objection[:100]
 
 
 def _write_absence(
-    keys: Keys, state: MembersState, node: str, gone_s: float, reason: str
+    keys: KvKeys, state: MembersState, node: str, gone_s: float, reason: str
 ) -> Change:
-    key = keys.gone(node)
+    key = keys.absence(node)
     seen_index = state.entry(key).index
     absence = Absence(gone_s, recorded_at=state.now)
     return UpdateRecord(key, absence.dump(), seen_index, reason)
@@ -156,7 +156,9 @@ def summaries(spec: NodeSpec, state: MembersState) -> Iterator[str]:
             yield f"{node} is gone, and stays a member: reaper.after is never"
             continue
         gone_s = _gone_for_s(state, absence, grace_s)
-        summary = f"{node} has been gone for {span(gone_s)} of {span(grace_s)}"
+        summary = (
+            f"{node} has been gone for {format_duration(gone_s)} of {format_duration(grace_s)}"
+        )
         if gone_s >= grace_s:
             obstacle = removal_obstacle(state, node)
             if not obstacle:

@@ -20,7 +20,7 @@ from nodeagent.converge.changes import Change, WriteFile
 from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.engine.engine_state import Pending
+from nodeagent.steps.engine.engine_state import PendingAction
 from nodeagent.steps.swarm import swarm_nodes
 
 # An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
@@ -83,7 +83,7 @@ def plan_restart(state: HostnameState) -> tuple[Change, ...]:
         return (grace_period.start(wrong_name),)
     if elapsed_s < GRACE_PERIOD_S:
         return ()
-    restart = Pending("restart", grace_period.now_s)
+    restart = PendingAction("restart", grace_period.now_s)
     return (
         WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
         grace_period.start(f"{wrong_name}{_RESTARTED}"),

@@ -44,7 +44,7 @@ from nodeagent.machine.model import SwarmInfo, SwarmNode
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.config_rollback import mark_restart_pending
 from nodeagent.steps.records import kv_keys
-from nodeagent.steps.records.swarm_record import Keys, Record, record_text
+from nodeagent.steps.records.swarm_record import SwarmKeys, SwarmRecord, record_text
 from nodeagent.steps.swarm import manager_redirect, saved_labels
 from nodeagent.steps.swarm.init_join_state import NativeState
 
@@ -66,10 +66,10 @@ def diff(spec: NodeSpec, state: NativeState) -> Plan:
     swarm = state.swarm
     if swarm is None:
         return wait("docker.service to answer on its socket")
-    keys = Keys.of(spec)
+    keys = SwarmKeys.from_spec(spec)
     record_key = keys.state if spec.is_server else keys.worker_entry
     try:
-        record = Record.parse(state.entries.get(record_key))
+        record = SwarmRecord.parse(state.entries.get(record_key))
     except ValueError:
         return block(
             f"Consul's key {record_key} does not hold a record from nodeagent",
@@ -108,7 +108,7 @@ def _handle_unusable_engine(state: NativeState, swarm: SwarmInfo) -> Plan | None
 
 
 def _plan_before_publication(
-    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record | None
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord | None
 ) -> Plan:
     """The cluster has no Swarm yet: have a server create it, and leave no Swarm that is in use."""
     if swarm.state == "pending":
@@ -137,7 +137,7 @@ def _is_of_this_cluster(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) ->
 
 
 def _initialise(
-    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record | None
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord | None
 ) -> Plan:
     """Advance the record by one phase, unless another server holds it."""
     if record is None:
@@ -154,7 +154,7 @@ def _initialise(
             return _init_swarm(spec, state, session)
         return _claim_init(spec, state, index, "claim the cluster's swarm init again")
     if record.swarm_id != swarm.cluster_id:
-        keys = Keys.of(spec)
+        keys = SwarmKeys.from_spec(spec)
         initialised = record_text("initialised", state.node, swarm.cluster_id)
         reason = "record the Swarm's id"
         return change(UpdateRecord(keys.state, initialised, index, reason))
@@ -176,14 +176,16 @@ def _init_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
 
 def _claim_init(spec: NodeSpec, state: NativeState, seen_index: int, reason: str) -> Plan:
     """Write the intent to initialise the Swarm, under a new session."""
-    key = Keys.of(spec).state
+    key = SwarmKeys.from_spec(spec).state
     intent = record_text("intent", state.node)
     return change(TakeLock(key, intent, seen_index, reason))
 
 
-def _publish(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> PublishSwarm:
+def _publish(
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord
+) -> PublishSwarm:
     """Make this Engine's Swarm the cluster's."""
-    keys = Keys.of(spec)
+    keys = SwarmKeys.from_spec(spec)
     return PublishSwarm(
         key=keys.state,
         value=record_text("published", state.node, swarm.cluster_id),
@@ -196,7 +198,9 @@ def _publish(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Recor
 # -- once it is published
 
 
-def _plan_membership(spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record) -> Plan:
+def _plan_membership(
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord
+) -> Plan:
     """Have this Engine be in the recorded Swarm, and in no other."""
     if swarm.state == "inactive":
         return _join(spec, state, record)
@@ -239,7 +243,7 @@ def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
 
 
 def _plan_for_other_swarm(
-    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: Record
+    spec: NodeSpec, state: NativeState, swarm: SwarmInfo, record: SwarmRecord
 ) -> Plan:
     """This Engine's Swarm is not the recorded one: decide which of the two is to stay."""
     if _is_left_over(spec, state, swarm):
@@ -262,8 +266,8 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
             f"this node is a manager in the Swarm, and {paths.SPEC} says {spec.role}",
             fix=f"on a manager: docker node demote {state.node}",
         )
-    keys = kv_keys.Keys(spec.key_prefix)
-    key = keys.engine(state.node)
+    keys = kv_keys.KvKeys(spec.key_prefix)
+    key = keys.server_swarm_id(state.node)
     claimed = state.entry(key)
     if claimed.value != swarm.node_id:
         reason = "record which Engine is this server's"
@@ -271,7 +275,7 @@ def _plan_for_wrong_role(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
     return wait("another server to make this node a manager of the Swarm")
 
 
-def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: Record) -> Plan | None:
+def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: SwarmRecord) -> Plan | None:
     """Remove this node's former Swarm entries, and release its locks; None if that is done."""
     if state.former_entries:  # before another one joins: a former manager counts in the quorum
         changes: list[Change] = []
@@ -286,7 +290,7 @@ def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: Record) -> 
         return change(ReleaseLock(join_lock, state.entry(join_lock).session))
     init_session = record.entry.session
     if record.node == state.node and init_session:
-        return change(ReleaseLock(Keys.of(spec).state, init_session))
+        return change(ReleaseLock(SwarmKeys.from_spec(spec).state, init_session))
     return None
 
 
@@ -301,7 +305,7 @@ def _remove_former_entry(former: SwarmNode) -> Change:
 # -- joining
 
 
-def _join(spec: NodeSpec, state: NativeState, record: Record) -> Plan:
+def _join(spec: NodeSpec, state: NativeState, record: SwarmRecord) -> Plan:
     if spec.is_server:
         return _join_as_manager(spec, state, record)
     managers = _managers_to_join(state)
@@ -316,8 +320,8 @@ def _join(spec: NodeSpec, state: NativeState, record: Record) -> Plan:
     return change(join)
 
 
-def _join_as_manager(spec: NodeSpec, state: NativeState, record: Record) -> Plan:
-    keys = Keys.of(spec)
+def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) -> Plan:
+    keys = SwarmKeys.from_spec(spec)
     token = state.entries.get(keys.manager_token)
     if token is None:
         return wait("the cluster's join token in Consul")
@@ -366,7 +370,7 @@ def _join_lock_session(spec: NodeSpec, state: NativeState, max_holders: int = 1)
     own_lock = state.own_join_lock(spec)
     if own_lock:
         return state.entry(own_lock).session
-    locks = {key: state.entry(key) for key in Keys.of(spec).join_locks}
+    locks = {key: state.entry(key) for key in SwarmKeys.from_spec(spec).join_locks}
     holders = [lock.value for lock in locks.values() if lock.session]
     if len(holders) >= max_holders:
         return wait(f"{holders[0]} to finish joining the Swarm as manager")

@@ -24,12 +24,12 @@ from nodeagent.machine.model import (
     SwarmNode,
 )
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of
+from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.records import kv_keys
-from nodeagent.steps.records.backup_records import Restored
-from nodeagent.steps.records.swarm_record import Keys
+from nodeagent.steps.records.backup_records import RestoreRecord
+from nodeagent.steps.records.swarm_record import SwarmKeys
 from nodeagent.steps.swarm import manager_redirect, overlay_mtu, saved_labels, swarm_nodes
 
 # The Engine's default for a new Swarm's networks is 10.0.0.0/24 and what follows.
@@ -57,7 +57,7 @@ class NativeState:
     # Only where this Engine is no manager:
     removal_status: Entry = ABSENT  # the servers' answer whether the Swarm has removed this Engine
     lost_managers: manager_redirect.LostManagers | None = None  # after a restore
-    restore_with_old_keys: Restored | None = None  # for which the Engine needs a restart
+    restore_with_old_keys: RestoreRecord | None = None  # for which the Engine needs a restart
     # Only where this server manages another Swarm than the recorded one:
     is_swarm_of_most_servers: bool = False  # a majority of the servers manage this one
     # Only for a manager that holds the join lock:
@@ -70,7 +70,7 @@ class NativeState:
 
     def own_join_lock(self, spec: NodeSpec) -> str:
         """Return the key of the join lock that this node holds; "" for none."""
-        locks = Keys.of(spec).join_locks
+        locks = SwarmKeys.from_spec(spec).join_locks
         return next((key for key in locks if self.entry(key).held_by(self.node)), "")
 
     @property
@@ -104,7 +104,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     interfaces = host.network.interfaces()
     state = NativeState(
         node=host.network.hostname(),
-        address=address_of(spec, host),
+        address=node_address(spec, host),
         swarm=swarm,
         entries=host.consul.get(f"{spec.key_prefix}{readable_keys}"),
         managers=host.consul.instances(MANAGER_SERVICE),
@@ -115,7 +115,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     if engine is None or swarm is None:
         return state
     is_new = state.is_empty and not state.is_adopted
-    if is_new and "initialised" in state.entry(Keys.of(spec).state).value:
+    if is_new and "initialised" in state.entry(SwarmKeys.from_spec(spec).state).value:
         state = replace(state, new_ingress=overlay_mtu.ingress_to_replace(host, engine.version))
     if state.has_new_address:
         return _with_answering_managers(host, state)
@@ -139,12 +139,12 @@ def _is_empty_swarm(host: Host, swarm: SwarmInfo | None) -> bool:
     """Whether this Engine's Swarm has no other node, and nothing in it."""
     if swarm is None or swarm.state != "active":
         return False
-    return swarm.nodes == 1 and host.engine.swarm_is_bare()
+    return swarm.nodes == 1 and host.engine.swarm_is_empty()
 
 
 def _with_removal_status(spec: NodeSpec, host: Host, state: NativeState) -> NativeState:
     """Add the servers' answer for an Engine that cannot query the managers itself."""
-    key = saved_labels.standing_key(spec, state.node)
+    key = saved_labels.removal_status_key(spec, state.node)
     entries = host.consul.get(key)
     return replace(state, removal_status=entries.get(key, ABSENT))
 
@@ -153,7 +153,7 @@ def _with_answering_managers(host: Host, state: NativeState) -> NativeState:
     """Connect to each manager: Consul may still show a node's last status before it went down."""
     managers = {}
     for address, is_healthy in state.managers.items():
-        managers[address] = is_healthy and host.network.reaches(address)
+        managers[address] = is_healthy and host.network.can_connect(address)
     nodes = host.consul.nodes()  # their addresses by their names
     names = {address: name for name, address in nodes.items()}
     return replace(state, managers=managers, names=names)
@@ -170,7 +170,7 @@ def _with_former_entries(
     former = swarm_nodes.former_entries(nodes, state.node, ids_in_use)
     if not former:
         return state
-    keys = kv_keys.Keys(spec.key_prefix)
+    keys = kv_keys.KvKeys(spec.key_prefix)
     leaving = host.consul.get(keys.leaving(state.node))
     return replace(
         state,
@@ -194,7 +194,7 @@ def _is_in_another_swarm(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -
         return False
     if swarm.error:
         return False
-    keys = Keys.of(spec)
+    keys = SwarmKeys.from_spec(spec)
     record = state.entry(keys.state).value
     return record != "" and swarm.cluster_id not in record
 

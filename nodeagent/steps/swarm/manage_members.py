@@ -32,7 +32,7 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import (
     ChangeSwarmNode,
     DeleteKeys,
-    DeregisterFormer,
+    DeregisterFormerNode,
     PublishSwarm,
     RemoveFromConsul,
     RemoveSwarmNode,
@@ -46,11 +46,11 @@ from nodeagent.machine.model import NODE_SERVICE, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
-from nodeagent.steps.node.adoption import ADOPTED
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.node.adoption import ADOPTED_META_KEY
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.steps.records import swarm_record
 from nodeagent.steps.records.drain_records import supports_drains
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import (
     absent_nodes,
     mode,
@@ -81,7 +81,7 @@ def observe(spec: NodeSpec, host: Host) -> MembersState | None:
     state = observe_nodes(spec, host, state, is_classic=is_classic)
     if spec.is_secured:
         tokens = host.consul.tokens().values()  # the step `access` has asked for them, too
-        state = replace(state, token_holders=frozenset(map(acl.holder, tokens)))
+        state = replace(state, token_holders=frozenset(map(acl.node_token_holder, tokens)))
     state = replace(state, stale_status=GracePeriod.observe(host, paths.STALE_NODE_STATUS))
     if state.acting != state.node:
         return state
@@ -121,7 +121,7 @@ def observe_on_drain_server(spec: NodeSpec, host: Host) -> MembersState | None:
 def observe_servers(host: Host, excluded: Collection[str] = ()) -> MembersState:
     """Return a state with Consul's members and voters, and the acting server chosen among them."""
     node = host.network.hostname()
-    passing = host.consul.passing(NODE_SERVICE)
+    passing = host.consul.passing_nodes(NODE_SERVICE)
     voters = host.consul.voters()  # names by node ids
     state = MembersState(
         node,
@@ -178,7 +178,7 @@ def _count_tasks_on_leaving_nodes(
     for departure in departures(spec, state):
         swarm_id = departure.swarm_id
         if departure.is_to_be_drained and swarm_id in listed_ids:
-            tasks[swarm_id] = host.engine.swarm_tasks(swarm_id)
+            tasks[swarm_id] = host.engine.swarm_active_task_count(swarm_id)
     return tasks
 
 
@@ -194,7 +194,7 @@ def _failed_foreign_members(spec: NodeSpec, host: Host, state: MembersState) -> 
         name = member.name
         if member.server or name in known_names or state.swarm_entries(name):
             continue
-        is_listed = name in state.catalogue and re.fullmatch(NODE_NAME, name)
+        is_listed = name in state.catalogue and re.fullmatch(NODE_NAME_PATTERN, name)
         if is_listed and not host.consul.has_services(name):
             names.append(name)
     return tuple(names)
@@ -277,7 +277,7 @@ def _is_change_expected(spec: NodeSpec, state: MembersState) -> bool:
 
 def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Drain each node that requests it in order to leave, and report when no task is left."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     for departure in departures(spec, state):
         node = departure.node
         key = keys.leaving(node)
@@ -329,11 +329,11 @@ def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]
         return [_demote(manager) for manager in managers]
     removals = [RemoveSwarmNode(entry.id, node) for entry in entries]
     changes: list[Change] = [*removals, RemoveFromConsul(node)]
-    labels_key = saved_labels.key(spec, node)
+    labels_key = saved_labels.labels_key(spec, node)
     if labels_key in state.entries:
         reason = f"forget the labels of {node}"
         changes.append(DeleteKeys((labels_key,), reason))
-    changes += acl.forgotten(spec, node, state.entries, state.tokens, state.policies)
+    changes += acl.forget_node(spec, node, state.entries, state.tokens, state.policies)
     return changes
 
 
@@ -361,7 +361,7 @@ def _demote(manager: SwarmNode) -> Change:
 
 def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Publish the Swarm's join tokens again if the published ones are outdated or missing."""
-    keys = swarm_record.Keys.of(spec)
+    keys = swarm_record.SwarmKeys.from_spec(spec)
     record = state.entry(keys.state)
     worker_entry = state.entry(keys.worker_entry)
     manager_token = state.entry(keys.manager_token)
@@ -387,7 +387,7 @@ def _deregister_replaced(state: MembersState) -> Iterator[Change]:
             continue
         registered_id = state.catalogue.get(member.name)
         if registered_id and registered_id != member.node_id:
-            yield DeregisterFormer(member.name)
+            yield DeregisterFormerNode(member.name)
 
 
 def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
@@ -410,7 +410,9 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
         if own_entry is None:
             continue
         former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
-        if service and ADOPTED in service.meta:  # what its owner has not set again is not restored
+        if (
+            service and ADOPTED_META_KEY in service.meta
+        ):  # what its owner has not set again is not restored
             former = []
         yield from saved_labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
 
@@ -487,14 +489,14 @@ def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> boo
     Keys that only servers can write decide, not what root on a worker can register.
     """
     name = entry.name.lower()
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     if name not in state.voters or name not in state.alive:
         return False
     if spec.is_secured and keys.server(name) not in state.entries:
         return False
     if keys.leaving(name) in state.entries:
         return False
-    claimed = state.entry(keys.engine(name))
+    claimed = state.entry(keys.server_swarm_id(name))
     return claimed.value == entry.id and state.is_at_node_address(name, entry)
 
 

@@ -27,8 +27,8 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.consul_config import CONTAINER
 from nodeagent.steps.engine.config_rollback import mark_restart_pending
-from nodeagent.steps.records.backup_records import Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
 
 # The Engine tries its first managers' gossip once a minute (moby libnetwork/networkdb/cluster.go).
 REDIRECT_DURATION_S = 150
@@ -55,7 +55,7 @@ def observe(
 
     `managers` are those in Consul's catalogue by ip:port, and whether they answer.
     """
-    restored = Restored.parse(entries.get(Keys(spec.key_prefix).restored, ABSENT).value)
+    restored = RestoreRecord.parse(entries.get(KvKeys(spec.key_prefix).restored, ABSENT).value)
     if restored is None or not swarm.managers:
         return None
     answering_first = sorted(managers, key=lambda endpoint: not managers[endpoint])
@@ -74,24 +74,24 @@ def observe(
 
 def restore_with_old_keys(
     spec: NodeSpec, host: Host, swarm: SwarmInfo, entries: Entries, *, has_lost_managers: bool
-) -> Restored | None:
+) -> RestoreRecord | None:
     """Return the restore, if it may have set this Engine's keys back by more than one rotation.
 
     That can also happen to a worker that has not lost its managers, because a new server has an old
     one's address.
     """
-    restored = Restored.parse(entries.get(Keys(spec.key_prefix).restored, ABSENT).value)
+    restored = RestoreRecord.parse(entries.get(KvKeys(spec.key_prefix).restored, ABSENT).value)
     if restored is None or restored.at - restored.taken_at <= KEY_ROTATION_S:
         return None
     # A worker that the backup does not know leaves the Swarm and joins again, with new keys.
     is_survivor = swarm.node_id in restored.workers if restored.workers else has_lost_managers
     if not is_survivor or host.files.read(paths.RESTORE_SEEN) == str(restored.at):
         return None
-    running_s = host.clock.monotonic() - host.systemd.unit(paths.ENGINE_UNIT).began_s
+    running_s = host.clock.monotonic() - host.systemd.unit(paths.ENGINE_UNIT).started_at_s
     return restored if host.clock.now() - running_s < restored.at else None
 
 
-def plan_restart(restored: Restored) -> Plan:
+def plan_restart(restored: RestoreRecord) -> Plan:
     """Have the step `restart` restart the Engine, once for each restore."""
     return change(mark_restart_pending(), WriteFile(paths.RESTORE_SEEN, str(restored.at), 0o600))
 

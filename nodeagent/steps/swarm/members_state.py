@@ -17,8 +17,8 @@ from nodeagent.errors import Secret
 from nodeagent.machine.consul_api import majority
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmNode, Token
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.steps.node.identity import NODE_NAME
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.node_traits import Traits
 from nodeagent.steps.swarm import swarm_nodes
 from nodeagent.steps.swarm.swarm_nodes import Registrations
@@ -64,7 +64,7 @@ class MembersState:
 
     def swarm_entries(self, node: str) -> list[SwarmNode]:
         """Return all entries of a node in the Swarm: a rebuilt machine has an old one, too."""
-        return swarm_nodes.entries_of(self.swarm, node)
+        return swarm_nodes.by_name(self.swarm, node)
 
     def is_at_node_address(self, node: str, entry: SwarmNode) -> bool:
         """Whether the managers see this entry at the address that the node has in gossip.
@@ -116,7 +116,7 @@ class Departure:
         return self.phase == "released"
 
 
-def names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
+def known_node_names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
     """Return every node that has been in the cluster and was not removed from it, sorted.
 
     Gossip is not enough: a rebooted server does not learn of nodes that died before.
@@ -127,23 +127,23 @@ def names(spec: Spec, registered: Registrations, entries: Entries) -> list[str]:
         node_key = re.match(r"(?:nodes|servers|gone)/([^/]+)", path)
         if node_key:
             known_names.add(node_key[1])
-    valid_names = [name for name in known_names if re.fullmatch(NODE_NAME, name)]
+    valid_names = [name for name in known_names if re.fullmatch(NODE_NAME_PATTERN, name)]
     return sorted(valid_names)
 
 
 def node_names(spec: NodeSpec, state: MembersState) -> list[str]:
-    return names(spec, state.registered, state.entries)
+    return known_node_names(spec, state.registered, state.entries)
 
 
 def is_disposable(spec: NodeSpec, state: MembersState, node: str) -> bool:
     """Whether a node's traits say that it is one of a group of workers that come and go."""
-    traits = Traits.parse(state.entry(Keys(spec.key_prefix).traits(node)).value)
+    traits = Traits.parse(state.entry(KvKeys(spec.key_prefix).traits(node)).value)
     return traits is not None and traits.is_disposable and node not in state.voters
 
 
 def departures(spec: NodeSpec, state: MembersState) -> Iterator[Departure]:
     """Yield the nodes that are leaving, or have left, on purpose."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     for node in node_names(spec, state):
         leaving = state.entry(keys.leaving(node))
         phase, _, swarm_id = leaving.value.partition(" ")

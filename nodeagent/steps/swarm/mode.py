@@ -17,11 +17,11 @@ from typing import Literal
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.dockerd_flags import version_of
-from nodeagent.machine.model import EngineInfo, Word
+from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.model import CommandWord, EngineInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
-from nodeagent.spec.engine_options import CLASSIC_BEFORE
+from nodeagent.spec.engine_options import CLUSTER_STORE_REMOVED_IN
 from nodeagent.spec.spec import Spec
 
 Kind = Literal["classic", "native"]
@@ -37,12 +37,12 @@ class Mode:
 
     kind: Kind
     recorded: str = ""  # the kind that it became earlier; "" if it is new
-    cannot: str = ""  # why its Engine cannot be in a classic Swarm; "" if it can
+    classic_obstacle: str = ""  # why its Engine cannot be in a classic Swarm; "" if it can
 
     @property
     def is_classic(self) -> bool:
         """Whether the Engine is to keep its networks in Consul, and can."""
-        return self.kind == "classic" and not self.cannot
+        return self.kind == "classic" and not self.classic_obstacle
 
 
 def decide(spec: Spec, host: Host, info: EngineInfo | None = None) -> Mode:
@@ -54,7 +54,7 @@ def decide(spec: Spec, host: Host, info: EngineInfo | None = None) -> Mode:
     recorded = record.strip()
     if spec.swarm.mode == "native":
         return Mode("native", recorded)
-    obstacle = why_not(host)
+    obstacle = why_not_classic(host)
     is_member = _is_in_native_swarm(host, info)
     if spec.swarm.mode == "classic" or recorded == "classic":
         if is_member and not obstacle:
@@ -79,31 +79,31 @@ def data_root(host: Host) -> Path:
 
     `nodeagent image` also calls it for the image that it prepares, where no service manager runs.
     """
-    command: tuple[Word, ...] = ()
+    command: tuple[CommandWord, ...] = ()
     with contextlib.suppress(HostError):
         command = host.systemd.unit(paths.ENGINE_UNIT).command
     daemon_json = host.files.read(paths.DAEMON_JSON)
     return engine_options.data_root(daemon_json, command)
 
 
-def agreed_key(spec: Spec) -> str:
+def cluster_mode_key(spec: Spec) -> str:
     """Return the key in Consul's KV that holds the cluster's kind of Swarm; workers can read it."""
     return f"{spec.key_prefix}worker/swarm-mode"
 
 
-def is_to_follow(spec: Spec, chosen: Mode, agreed: str) -> bool:
+def should_follow_cluster(spec: Spec, chosen: Mode, agreed: str) -> bool:
     """Whether a new node chose classic only by `auto`, and can join the cluster's native Swarm."""
     if spec.swarm.mode != "auto" or chosen.recorded:
         return False
     return chosen.kind == "classic" and agreed == "native"
 
 
-def why_not(host: Host) -> str:
+def why_not_classic(host: Host) -> str:
     """Return why the installed Engine cannot be in a classic Swarm; "" if it can."""
     version = host.engine_program.version()
     if not version:
         return "there is no Docker Engine"
-    if version_of(version) >= CLASSIC_BEFORE:
+    if major_minor(version) >= CLUSTER_STORE_REMOVED_IN:
         return f"cluster-store was removed in Docker Engine 23.0 and this is {version}"
     if not host.engine_program.has_consul():
         return f"this build of Docker Engine {version} has no Consul in it"

@@ -23,12 +23,12 @@ from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Entries, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.node_traits import DEFAULT_TRAITS, Traits
 from nodeagent.steps.swarm import manage_members
 from nodeagent.steps.swarm.members_state import MembersState
 
-GIVEN_LABEL = "nodeagent.labels"  # lists the labels that a node has from its spec, in JSON
+MANAGED_LABELS_LABEL = "nodeagent.labels"  # lists the labels that a node has from its spec, in JSON
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ def observe(spec: NodeSpec, host: Host) -> LabelsState:
     has_published = host.files.exists(paths.TRAITS_PUBLISHED)
     entries: Entries = {}
     if has_published or traits_from_spec(spec) != DEFAULT_TRAITS:
-        keys = Keys(spec.key_prefix)
+        keys = KvKeys(spec.key_prefix)
         entries = host.consul.get(keys.traits(node), keys.refused_labels(node))
     cluster = manage_members.observe_on_drain_server(spec, host)
     return LabelsState(node, has_published, entries, cluster)
@@ -62,7 +62,7 @@ def diff(spec: NodeSpec, state: LabelsState) -> Plan:
         changes += _update_all_nodes(spec, state.cluster)
     if changes:
         return change(*changes)
-    refusal = state.entries.get(Keys(spec.key_prefix).refused_labels(state.node), ABSENT).value
+    refusal = state.entries.get(KvKeys(spec.key_prefix).refused_labels(state.node), ABSENT).value
     if refusal:
         return done(refusal, notice=refusal)
     pairs = [f"{name}={value}" for name, value in (spec.labels or {}).items()]
@@ -77,7 +77,7 @@ def _publish_traits(spec: NodeSpec, state: LabelsState) -> Iterator[Change]:
         return
     if not state.has_published:
         yield WriteFile(paths.TRAITS_PUBLISHED, "", 0o600)
-    key = Keys(spec.key_prefix).traits(state.node)
+    key = KvKeys(spec.key_prefix).traits(state.node)
     stored = state.entries.get(key, ABSENT)
     if stored.value != traits.dump():
         yield UpdateRecord(key, traits.dump(), stored.index, "publish this node's traits")
@@ -87,7 +87,7 @@ def _publish_traits(spec: NodeSpec, state: LabelsState) -> Iterator[Change]:
 
 def _update_all_nodes(spec: NodeSpec, cluster: MembersState) -> Iterator[Change]:
     """Yield the changes that give each node its labels, and report those that are refused."""
-    keys = Keys(spec.key_prefix)
+    keys = KvKeys(spec.key_prefix)
     for node in cluster.registered:
         traits = Traits.parse(cluster.entry(keys.traits(node)).value)
         entry = cluster.own_entry(node) if traits else None
@@ -110,7 +110,7 @@ def _update_all_nodes(spec: NodeSpec, cluster: MembersState) -> Iterator[Change]
 def _managed_labels(entry: SwarmNode) -> dict[str, str]:
     """Return the labels that a node has from its spec, and that nobody has changed since."""
     try:
-        managed = json_text.parse(entry.labels.get(GIVEN_LABEL, "{}")).items()
+        managed = json_text.parse(entry.labels.get(MANAGED_LABELS_LABEL, "{}")).items()
     except (ValueError, AttributeError):
         return {}
     return {name: value for name, value in managed if entry.labels.get(name) == value}
@@ -138,14 +138,14 @@ def _desired_labels(
     """Return all labels that a node is to have."""
     managed_before = _managed_labels(entry)
     manual = {name: value for name, value in entry.labels.items() if name not in managed_before}
-    manual.pop(GIVEN_LABEL, None)
+    manual.pop(MANAGED_LABELS_LABEL, None)
     managed = {name: value for name, value in managed_before.items() if name in refusals}
     for name, value in wanted.items():
         if name not in refusals and name not in manual:
             managed[name] = value
     if not managed:
         return manual
-    return {**manual, **managed, GIVEN_LABEL: json.dumps(managed, sort_keys=True)}
+    return {**manual, **managed, MANAGED_LABELS_LABEL: json.dumps(managed, sort_keys=True)}
 
 
 STEP = Step("labels", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -13,11 +13,13 @@ from __future__ import annotations
 import re
 
 from nodeagent import paths
-from nodeagent.steps.node.identity import NODE_NAME
+from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.steps.swarm import swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState
 
-ASK_AGAIN = f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
+NEW_TOKEN_COMMAND = (
+    f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
+)
 MAX_NAMES = 5  # in one message
 
 
@@ -31,7 +33,7 @@ def notice(state: MembersState) -> str:
         names += f" and {len(workers) - MAX_NAMES} more"
     return (
         f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or on "
-        f"each of them: {ASK_AGAIN}"
+        f"each of them: {NEW_TOKEN_COMMAND}"
     )
 
 
@@ -46,7 +48,7 @@ def _workers_without_token(state: MembersState) -> list[str]:
     for entry in state.swarm:
         name = entry.name.lower()
         is_ready_worker = entry.role == "worker" and entry.state == swarm_nodes.READY
-        has_name = re.fullmatch(NODE_NAME, name) is not None
+        has_name = re.fullmatch(NODE_NAME_PATTERN, name) is not None
         has_token = name in state.token_holders
         if is_ready_worker and has_name and not has_token and state.is_at_node_address(name, entry):
             workers.append(name)

@@ -19,16 +19,16 @@ from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, WriteFile
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.grace_period import GracePeriod
-from nodeagent.machine.dockerd_flags import version_of
+from nodeagent.machine.dockerd_flags import major_minor
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import address_of, interface_of
+from nodeagent.spec.address import interface_with_address, node_address
 from nodeagent.spec.engine_options import DRIVER_MTU
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm.swarm_nodes import Registrations
 
-USUAL = 1500  # also if an interface has more: the path to other nodes often has not
+DEFAULT_MTU = 1500  # also if an interface has more: the path to other nodes often has not
 MIN_MTU = 1280  # of IPv6 (RFC 8200), and so of any network; root on a worker may report anything
 GRACE_PERIOD_S = 600.0  # briefly trying another MTU must not restart all Engines
 MTU_OPTION_MIN_VERSION = (24, 0)  # the first Engine with `default-network-opts`
@@ -38,17 +38,17 @@ def parse(text: str | None) -> int:
     """Return the MTU in a text, within its limits; the default for anything else."""
     digits = (text or "").strip()
     if not (digits.isascii() and digits.isdigit() and len(digits) <= len("65536")):
-        return USUAL
-    return min(max(int(digits), MIN_MTU), USUAL)
+        return DEFAULT_MTU
+    return min(max(int(digits), MIN_MTU), DEFAULT_MTU)
 
 
 @dataclass(frozen=True)
 class Mtus:
     """The MTUs of the network below this node's overlay networks."""
 
-    interface: int = USUAL  # the current one of the interface with the cluster address
-    own: int = USUAL  # the one that this node uses and publishes
-    cluster: int = USUAL  # the smallest of any node
+    interface: int = DEFAULT_MTU  # the current one of the interface with the cluster address
+    own: int = DEFAULT_MTU  # the one that this node uses and publishes
+    cluster: int = DEFAULT_MTU  # the smallest of any node
     is_new: bool = False  # the node has not been in a Swarm yet
     mismatch: GracePeriod = GracePeriod(paths.MTU_MISMATCH)  # since `interface` and `own` differ
 
@@ -58,17 +58,17 @@ class Mtus:
 
 
 def observe(spec: NodeSpec, host: Host) -> Mtus:
-    name = interface_of(address_of(spec, host), host.network.interfaces())
+    name = interface_with_address(node_address(spec, host), host.network.interfaces())
     return Mtus(
         interface=parse(host.files.read(Path("/sys/class/net", name, "mtu"))),
-        own=of_node(host),
+        own=read_node_mtu(host),
         cluster=parse(host.files.read(paths.CLUSTER_MTU)),
         is_new=not host.files.exists(paths.SWARM_MODE),
         mismatch=GracePeriod.observe(host, paths.MTU_MISMATCH),
     )
 
 
-def of_node(host: Host) -> int:
+def read_node_mtu(host: Host) -> int:
     return parse(host.files.read(paths.OWN_MTU))
 
 
@@ -88,20 +88,20 @@ def record_smallest(
     spec: NodeSpec, registered: Registrations, entries: Entries
 ) -> Iterator[Change]:
     """Yield the change that lowers the cluster's MTU in Consul, if a node has a smaller one."""
-    key = Keys(spec.key_prefix).mtu
+    key = KvKeys(spec.key_prefix).mtu
     entry = entries.get(key, ABSENT)
     published = [(parse(service.meta.get("mtu")), node) for node, service in registered.items()]
-    smallest, node = min(published, default=(USUAL, ""))
+    smallest, node = min(published, default=(DEFAULT_MTU, ""))
     if smallest < parse(entry.value):
         reason = f"have overlay networks fit into the {smallest} bytes that {node} can send"
         yield UpdateRecord(key, str(smallest), entry.index, reason)
 
 
-def note(recorded: str, cached: str | None) -> Iterator[Change]:
+def cache_cluster_mtu(recorded: str, cached: str | None) -> Iterator[Change]:
     """Cache the cluster's MTU on this disk, because the Engine starts before Consul answers."""
     if parse(recorded) == parse(cached):
         return
-    if parse(recorded) == USUAL:
+    if parse(recorded) == DEFAULT_MTU:
         yield RemoveFile(paths.CLUSTER_MTU)
     else:
         yield WriteFile(paths.CLUSTER_MTU, f"{parse(recorded)}\n", 0o600)
@@ -126,7 +126,7 @@ class ReplaceIngress:
 
 def ingress_to_replace(host: Host, version: str) -> ReplaceIngress | None:
     """Return the change if `ingress` needs it; call it only on the manager of an empty Swarm."""
-    own = of_node(host)
-    if own == USUAL or version_of(version) >= MTU_OPTION_MIN_VERSION:
+    own = read_node_mtu(host)
+    if own == DEFAULT_MTU or major_minor(version) >= MTU_OPTION_MIN_VERSION:
         return None
-    return None if DRIVER_MTU in host.engine.swarm_ingress() else ReplaceIngress(own)
+    return None if DRIVER_MTU in host.engine.swarm_ingress_options() else ReplaceIngress(own)

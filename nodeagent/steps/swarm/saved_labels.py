@@ -26,53 +26,53 @@ from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records import kv_keys
-from nodeagent.steps.records.drain_records import HOLD_LABEL, owners_availability
+from nodeagent.steps.records.drain_records import CORDON_LABEL, availability_without_cordon
 from nodeagent.steps.swarm import swarm_nodes
 
 
 @dataclass(frozen=True)
-class Place:
+class SavedLabels:
     """The labels and the availability that the owner has given a machine in the Swarm."""
 
     swarm_id: Annotated[str, records.Key("entry")]  # its node id in the Swarm
-    machine: Annotated[str, records.Key("machine")]  # its node id in Consul; new after a rebuild
+    machine_id: Annotated[str, records.Key("machine")]  # its node id in Consul; new after a rebuild
     labels: Mapping[str, str]
     availability: str  # active | pause | drain
 
     @classmethod
-    def from_node(cls, node: SwarmNode, machine_id: str) -> Place:
+    def from_node(cls, node: SwarmNode, machine_id: str) -> SavedLabels:
         """Return a node's settings without a cordon, which the step `drain` applies again."""
         return cls(
             swarm_id=node.id,
-            machine=machine_id,
-            labels={name: value for name, value in node.labels.items() if name != HOLD_LABEL},
-            availability=owners_availability(node),
+            machine_id=machine_id,
+            labels={name: value for name, value in node.labels.items() if name != CORDON_LABEL},
+            availability=availability_without_cordon(node),
         )
 
     @classmethod
-    def default(cls, machine_id: str) -> Place:
+    def default(cls, machine_id: str) -> SavedLabels:
         """Return the settings of a machine for which there is nothing to restore."""
-        return cls(swarm_id="", machine=machine_id, labels={}, availability="active")
+        return cls(swarm_id="", machine_id=machine_id, labels={}, availability="active")
 
     @classmethod
-    def parse(cls, entry: Entry) -> Place | None:
+    def parse(cls, entry: Entry) -> SavedLabels | None:
         """Return the record in a KV entry; None if it is missing or damaged."""
         return records.parse(cls, entry.value)
 
     @property
-    def is_plain(self) -> bool:
+    def is_default(self) -> bool:
         """Whether these are the settings of a node that has just joined."""
         return not self.labels and self.availability == "active"
 
 
-def key(spec: NodeSpec, node: str) -> str:
+def labels_key(spec: NodeSpec, node: str) -> str:
     """Return the record's key in Consul. Workers cannot write it: labels decide what they get."""
     return f"{spec.key_prefix}swarm/places/{node}"
 
 
-def _write_record(spec: NodeSpec, node: str, settings: Place, entries: Entries) -> Change:
+def _write_record(spec: NodeSpec, node: str, settings: SavedLabels, entries: Entries) -> Change:
     """Save a node's settings, unless somebody has written the key since `entries` were read."""
-    record_key = key(spec, node)
+    record_key = labels_key(spec, node)
     last_read = entries.get(record_key, ABSENT)
     return UpdateRecord(
         record_key,
@@ -95,7 +95,7 @@ def restore_and_save(
     `former` are the unused entries of its name. `machine_id` is its node id in Consul.
     """
     node = own.name
-    current = Place.from_node(own, machine_id)
+    current = SavedLabels.from_node(own, machine_id)
     ids_left = _ids_left_on_purpose(spec, entries, node)
     if current.swarm_id in ids_left:  # it is `nodeagent leave` that drains it, not the owner
         return
@@ -108,7 +108,7 @@ def restore_and_save(
     # It has joined again, or is seen for the first time.
     previous = _previous_settings(recorded, machine_id, former)
     if previous.swarm_id in ids_left:
-        previous = Place.default(machine_id)
+        previous = SavedLabels.default(machine_id)
     # What the owner has given it since then is newer, and stays.
     restored_labels = {}
     for name, value in previous.labels.items():
@@ -126,7 +126,7 @@ def restore_and_save(
             availability=availability if availability != current.availability else "",
             labels=restored_labels,
         )
-    if recorded is not None or not restored.is_plain:
+    if recorded is not None or not restored.is_default:
         yield _write_record(spec, node, restored, entries)
 
 
@@ -138,18 +138,18 @@ def save_before_removal(
         return
     recorded = _read_record(spec, entries, former.name)
     if recorded is None:
-        last = Place.from_node(former, machine_id)
-        if not last.is_plain:
+        last = SavedLabels.from_node(former, machine_id)
+        if not last.is_default:
             yield _write_record(spec, former.name, last, entries)
     elif recorded.swarm_id == former.id:  # else the record is of a newer entry
-        last = Place.from_node(former, recorded.machine)
+        last = SavedLabels.from_node(former, recorded.machine_id)
         if last != recorded:
             yield _write_record(spec, former.name, last, entries)
 
 
-def _read_record(spec: NodeSpec, entries: Entries, node: str) -> Place | None:
-    entry = entries.get(key(spec, node), ABSENT)
-    return Place.parse(entry)
+def _read_record(spec: NodeSpec, entries: Entries, node: str) -> SavedLabels | None:
+    entry = entries.get(labels_key(spec, node), ABSENT)
+    return SavedLabels.parse(entry)
 
 
 def _ids_left_on_purpose(spec: NodeSpec, entries: Entries, node: str) -> list[str]:
@@ -157,28 +157,28 @@ def _ids_left_on_purpose(spec: NodeSpec, entries: Entries, node: str) -> list[st
 
     The value is `STATE ID…`; no id equals the name of a state.
     """
-    leaving_key = kv_keys.Keys(spec.key_prefix).leaving(node)
+    leaving_key = kv_keys.KvKeys(spec.key_prefix).leaving(node)
     leaving = entries.get(leaving_key, ABSENT)
     return leaving.value.split()
 
 
 def _previous_settings(
-    recorded: Place | None, machine_id: str, former: Sequence[SwarmNode]
-) -> Place:
+    recorded: SavedLabels | None, machine_id: str, former: Sequence[SwarmNode]
+) -> SavedLabels:
     """Return this machine's last settings: from its old entry, or else from the record.
 
     If there are none, the default is returned. A new machine with the name of an earlier one gets
     that, too.
     """
-    default = Place.default(machine_id)
-    former_settings = [Place.from_node(node, machine_id) for node in former]
+    default = SavedLabels.default(machine_id)
+    former_settings = [SavedLabels.from_node(node, machine_id) for node in former]
     if recorded is None:
         for settings in former_settings:
-            if not settings.is_plain:  # the owner changed it just before it left
+            if not settings.is_default:  # the owner changed it just before it left
                 return settings
         return default
 
-    if recorded.machine != machine_id:
+    if recorded.machine_id != machine_id:
         return default
     for settings in former_settings:
         if settings.swarm_id == recorded.swarm_id:
@@ -189,12 +189,12 @@ def _previous_settings(
 # -- nodes that the Swarm has removed
 
 
-def standing_key(spec: NodeSpec, node: str) -> str:
+def removal_status_key(spec: NodeSpec, node: str) -> str:
     """Return the key where a node asks whether the Swarm has removed it, and gets the answer.
 
     The value is `asked ID`, and then `removed ID …`; there is no answer while the node is listed.
     """
-    return f"{kv_keys.Keys(spec.key_prefix).of_node(node)}swarm"
+    return f"{kv_keys.KvKeys(spec.key_prefix).node_prefix(node)}swarm"
 
 
 def is_removed(removal_status: Entry, swarm_id: str) -> bool:
@@ -208,7 +208,7 @@ def query_removal(spec: NodeSpec, node: str, removal_status: Entry, swarm_id: st
     query = f"asked {swarm_id}"
     if removal_status.value == query:
         return None
-    record_key = standing_key(spec, node)
+    record_key = removal_status_key(spec, node)
     reason = "ask the servers whether this node's Swarm still has it"
     return UpdateRecord(record_key, query, removal_status.index, reason)
 
@@ -221,7 +221,7 @@ def report_removal(
     `registered_id` is the Swarm node id that it has registered in Consul's catalogue. `listed_ids`
     are those of all entries in the Swarm.
     """
-    record_key = standing_key(spec, node)
+    record_key = removal_status_key(spec, node)
     removal_status = entries.get(record_key, ABSENT)
     fields = removal_status.value.split()[1:]  # after `asked` or `removed`
     ids = [word for word in fields if swarm_nodes.is_id(word)]

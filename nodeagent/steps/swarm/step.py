@@ -38,7 +38,7 @@ class SwarmState:
 def observe(spec: NodeSpec, host: Host) -> SwarmState:
     engine = host.engine.info()
     chosen = mode.decide(spec, host, engine)
-    key = mode.agreed_key(spec)
+    key = mode.cluster_mode_key(spec)
     agreed = host.consul.get(key).get(key)
     if chosen.is_classic:
         classic_state = membership.observe(spec, host)
@@ -55,7 +55,7 @@ def _left_over_containers(host: Host, chosen: Mode) -> tuple[str, ...]:
         return ()
     if host.system_engine.info() is None:
         return ()
-    containers = membership.containers(host)
+    containers = membership.existing_containers(host)
     return tuple(containers)
 
 
@@ -64,9 +64,10 @@ def diff(spec: NodeSpec, state: SwarmState) -> Plan:
         removals = [RemoveContainer(name) for name in state.containers]
         return change(*removals)
     kind = state.mode.kind
-    if kind == "classic" and state.mode.cannot:
+    if kind == "classic" and state.mode.classic_obstacle:
         return block(
-            f"this node's Engine runs, and can be in no classic Swarm: {state.mode.cannot}",
+            "this node's Engine runs, and can be in no classic Swarm: "
+            f"{state.mode.classic_obstacle}",
             fix="install a Docker Engine 20.10 that can, or give every node `swarm.mode: native`",
         )
     disagreement = _agree_on_kind(spec, state)
@@ -88,7 +89,7 @@ def _agree_on_kind(spec: NodeSpec, state: SwarmState) -> Plan | None:
     agreed = state.agreed.value
     if agreed == chosen.kind:
         return None
-    if mode.is_to_follow(spec, chosen, agreed):
+    if mode.should_follow_cluster(spec, chosen, agreed):
         return change(WriteFile(paths.SWARM_MODE, "native\n", 0o600))
     return _block_on_other_kind(spec, chosen, agreed)
 
@@ -96,7 +97,7 @@ def _agree_on_kind(spec: NodeSpec, state: SwarmState) -> Plan | None:
 def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
     """Have a server record the cluster's kind; a node in a native Swarm need not wait for it."""
     if spec.is_server:
-        key = mode.agreed_key(spec)
+        key = mode.cluster_mode_key(spec)
         reason = f"record that the cluster's Swarm is {kind}"
         return change(UpdateRecord(key, kind, 0, reason))
     if kind == "classic":
@@ -105,14 +106,14 @@ def _record_kind(spec: NodeSpec, kind: Kind) -> Plan | None:
 
 
 def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
-    key = mode.agreed_key(spec)
+    key = mode.cluster_mode_key(spec)
     delete_key = f"nodeagent consul kv delete {key}"
     if agreed not in ("classic", "native"):
         problem = f"Consul's key {key} says neither classic nor native"
         return block(problem, fix=delete_key)
     problem = f"the cluster's Swarm is {agreed}, and this node's is {chosen.kind}"
-    if chosen.cannot:
-        problem += f": {chosen.cannot}"
+    if chosen.classic_obstacle:
+        problem += f": {chosen.classic_obstacle}"
     return block(
         problem,
         fix=f"give every node the same swarm.mode in {paths.SPEC}; if that is to be "

@@ -36,7 +36,7 @@ def by_id(nodes: Iterable[SwarmNode], node_id: str) -> SwarmNode | None:
     return None
 
 
-def entries_of(nodes: Iterable[SwarmNode], name: str) -> list[SwarmNode]:
+def by_name(nodes: Iterable[SwarmNode], name: str) -> list[SwarmNode]:
     """Return every entry under a machine's name, old ones included."""
     return [node for node in nodes if node.name.lower() == name]
 
@@ -62,7 +62,7 @@ def former_entries(
 ) -> list[SwarmNode]:
     """Return the unused entries that a machine had in the Swarm before it joined again."""
     former = []
-    for node in entries_of(nodes, name):
+    for node in by_name(nodes, name):
         is_used = node.id in in_use or node.state == READY
         if not is_used:
             former.append(node)

@@ -34,7 +34,7 @@ def test_restic_sends_them_away(site: Site) -> None:
 def test_a_full_disk_is_not_filled_further_and_another_server_takes_it(site: Site) -> None:
     """The disk of its backups alone: with Consul's full, too, the node is not ready."""
     full = site["server-t1"]
-    size = paths.SPARE_BYTES + (8 << 20)
+    size = paths.BACKUP_MIN_FREE_BYTES + (8 << 20)
     full.sh(
         f"mkdir -p {paths.BACKUP_WORK}; mount -t tmpfs -o size={size} tmpfs {paths.BACKUP_WORK}"
     )
@@ -120,7 +120,9 @@ def test_one_taken_in_a_flood_of_services_is_whole_and_restored(site: Site) -> N
         before = int(count.read_text())
         backup = site.take_away(server)
         after = int(count.read_text())
-        names = {name for name in opened(backup).named("service") if name.startswith("flood")}
+        names = {
+            name for name in opened(backup).objects_by_name("service") if name.startswith("flood")
+        }
         print(f"{server.name}: {before} services before, {len(names)} in it, {after} after")
         assert before <= len(names) <= after + 1
         assert before < after

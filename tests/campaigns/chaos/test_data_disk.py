@@ -68,7 +68,7 @@ def test_a_data_disk_that_is_away_at_boot(nodes: tuple[str, list[Machine]]) -> N
         assert worker.sh(f"ls -A {MOUNT_POINT}") in ("", "docker"), "only the Engine writes there"
         if kind == "classic":
             containers = worker.sh(f"{SYSTEM} ps --all --format '{{{{.Names}}}}'").split()
-            assert membership.JOIN not in containers
+            assert membership.JOIN_CONTAINER not in containers
         diagnosis = worker.run("nodeagent", "diagnose", check=False).stdout
         assert missing in " ".join(diagnosis.split())
 

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from nodeagent import paths
-from nodeagent.steps.consul.step import HUNG_S
+from nodeagent.steps.consul.step import HANG_GRACE_S
 from tests.lab import cluster, images
 from tests.lab.hangs import NOTICED_S, answers, message, wait_says
 from tests.lab.host import Process, Waiting, run, wait_until
@@ -60,7 +60,7 @@ def test_a_daemon_that_hangs_is_named_and_left_alone_for_a_while(
         lasted_s = time.monotonic() - began
         first.run("docker", "config", "rm", f"hung-{first.name}", check=False)
     cluster.wait_ready(four)
-    assert lasted_s < HUNG_S, "this box is too slow to tell anything"
+    assert lasted_s < HANG_GRACE_S, "this box is too slow to tell anything"
     assert (pids(four), restarts(four)) == before, "nothing was started anew"
     with capsys.disabled():
         print(f"\nboth said so within {noticed_s:.1f} s; plans took", end=" ")
@@ -248,7 +248,7 @@ def test_what_hangs_for_good_and_is_ours_is_started_anew(
             now = str(cluster.consul_pid(machine)) if is_consul else machine.sh(show)
             return now not in ("0", hung[machine]) or Waiting(now)
 
-        wait_until(pid, HUNG_S + NOTICED_S, f"{machine.name} to start it anew")
+        wait_until(pid, HANG_GRACE_S + NOTICED_S, f"{machine.name} to start it anew")
         return time.monotonic() - began
 
     for machine, pid in hung.items():
@@ -259,7 +259,7 @@ def test_what_hangs_for_good_and_is_ours_is_started_anew(
         consul_s, system_s = pool.map(another, hung)
     cluster.wait_ready(pair.both)
     assert pair.worker.sh("pgrep -x consul") == inside, "its containers ran on"
-    assert min(consul_s, system_s) > HUNG_S
+    assert min(consul_s, system_s) > HANG_GRACE_S
     with capsys.disabled():
         print(f"\nstarted anew: Consul after {consul_s:.0f} s, the System Engine {system_s:.0f} s")
 

@@ -25,7 +25,7 @@ MACHINE_ROUNDS = 5
 # What gives an agent work again, each some of it: a file, a container, a service or a unit is gone.
 DAMAGE = (
     f"systemctl disable --now {paths.CONSUL_UNIT}",
-    f"rm -f {paths.CONSUL_BINARY_OF}",
+    f"rm -f {paths.CONSUL_BINARY_SOURCE}",
     f"rm -f {paths.IDENTITY}",
     f"rm -f {paths.CONSUL_CONFIG}",
     f"rm -f {paths.CONSUL_TOKENS}",

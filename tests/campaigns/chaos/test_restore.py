@@ -172,7 +172,7 @@ def test_a_server_that_is_away_half_way_is_outrun(lab: Lab, tmp_path: Path) -> N
 def as_if_older(path: Path, days: int) -> None:
     """A stand-in for days that pass: the Swarm's gossip had other keys then."""
     tools = LocalBackupTools()
-    key = contents.key_of(cluster.server_secrets(), LocalPki())
+    key = contents.encryption_key(cluster.server_secrets(), LocalPki())
     backup = contents.read(tools, path, key)
     assert backup.store is not None
     object_key = (5, backup.store.swarm_id.encode())
@@ -180,7 +180,7 @@ def as_if_older(path: Path, days: int) -> None:
     for position, (number, value) in enumerate(fields):
         if number == 5 and isinstance(value, bytes):  # subsystem, algorithm, key, clock
             older = dict(protobuf.fields(value)) | {3: os.urandom(16)}
-            older[4] = protobuf.number(value, 4) - 100
+            older[4] = protobuf.int_field(value, 4) - 100
             fields[position] = (number, protobuf.message(*older.items()))
     backup.store.objects[object_key] = protobuf.message(*fields)
     manifest = replace(backup.manifest, taken_at=backup.manifest.taken_at - days * 86400)

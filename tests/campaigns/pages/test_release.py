@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab import cluster
-from tools.build_release import MACHINES, PYTHONS, on_some
+from tools.build_release import MACHINES, PYTHONS, conditional_requirements
 
 ELF_MACHINE = {"x86_64": 62, "aarch64": 183}  # elf.h: EM_X86_64, EM_AARCH64
 
@@ -63,4 +63,4 @@ def test_what_only_some_pythons_need_comes_along() -> None:
         "b; extra == 'c'",
         "d; sys_platform == 'win32'",
     )
-    assert on_some([{"requires_dist": requirements}, {}]) == ["a>=2"]
+    assert conditional_requirements([{"requires_dist": requirements}, {}]) == ["a>=2"]

@@ -32,7 +32,7 @@ def test_one_manager_by_itself(lab: Lab, tmp_path: Path) -> None:
         made.wait_engines()
         machine = made["juniper"]
         file = cluster.cluster_file(lab, servers=1, join=[machine.address])
-        for staged in cloud_config.files_of(cluster.user_data(file, "server"))[:2]:
+        for staged in cloud_config.parse_files(cluster.user_data(file, "server"))[:2]:
             machine.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
         machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
         adopt, options = pages.printed("moving.md", "adopt --spec").splitlines()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.steps.classic.membership import LEADER, LOCK_TTL_S, MANAGER
+from nodeagent.steps.classic.membership import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
 from tests.lab import cluster, images
 from tests.lab.classic_cluster import (
     IS_REAL,
@@ -138,12 +138,12 @@ def test_a_killed_manager_machine_or_leader_is_succeeded(
     leads = primary(five)
     timed(
         "the primary's process killed",
-        lambda: leads.sh(f"{SYSTEM} kill -s KILL {MANAGER}"),
+        lambda: leads.sh(f"{SYSTEM} kill -s KILL {MANAGER_CONTAINER}"),
         servers(five),
         5,
     )
     # Without the agents it took 19.1 s, until the dead one's lock had ended by itself.
-    assert f"release {LEADER}" in leads.journal("nodeagent")
+    assert f"release {LEADER_KEY}" in leads.journal("nodeagent")
     cluster.wait_ready(five)
     leads = primary(five)
     others = [machine for machine in servers(five) if machine is not leads]
@@ -211,13 +211,13 @@ def test_containers_of_an_overlay_run_again_after_all_lost_power(
 
 def test_a_primary_that_was_stopped_and_goes_on_leads_no_more(five: list[Machine]) -> None:
     leads = primary(five)
-    pid = leads.sh(f"{SYSTEM} inspect -f '{{{{.State.Pid}}}}' {MANAGER}").strip()
+    pid = leads.sh(f"{SYSTEM} inspect -f '{{{{.State.Pid}}}}' {MANAGER_CONTAINER}").strip()
     leads.sh(f"kill -STOP {pid}")
     others = [machine for machine in servers(five) if machine is not leads]
     name = wait_until(serves(others, 4), 60, "another primary")
     leads.run("kill", "-CONT", pid, check=False)
     cluster.wait_ready(five)
-    holder = leads.sh(f"{kv(leads, LEADER)}?raw")
+    holder = leads.sh(f"{kv(leads, LEADER_KEY)}?raw")
     assert holder == f"{primary(five).address}:{paths.CLASSIC_MANAGER_PORT}", name
 
 

@@ -151,7 +151,7 @@ def test_all_kinds_of_updates_one_node_at_a_time(
     wait_due(nodes[0], nodes[1:], f"nodeagent {__version__} to {NEWER}")
     print(nodes[0].run("nodeagent", "update", timeout_s=120).stdout)
     boots = {machine.name: machine.read(str(paths.BOOT_ID)) for machine in nodes}
-    programs = {machine.name: machine.read(str(paths.CONSUL_BINARY_OF)) for machine in nodes}
+    programs = {machine.name: machine.read(str(paths.CONSUL_BINARY_SOURCE)) for machine in nodes}
     leader = nodes[0].sh("docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | grep Leader")
     for machine in nodes:
         machine.write("/etc/systemd/system/asker.service", ASKER)
@@ -171,7 +171,7 @@ def test_all_kinds_of_updates_one_node_at_a_time(
         assert engine.startswith(NEW_ENGINE)
         assert machine.read(str(paths.BOOT_ID)) != boots[machine.name]
         assert releases.version_on(machine) == NEWER
-        assert machine.read(str(paths.CONSUL_BINARY_OF)) != programs[machine.name]
+        assert machine.read(str(paths.CONSUL_BINARY_SOURCE)) != programs[machine.name]
         machine.sh("systemctl disable --now --quiet asker")
     assert client.said["failed"] == 0
     assert client.said["turned"] > 0, "nobody was ever away for the client: the test sees nothing"

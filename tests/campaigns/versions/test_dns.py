@@ -149,7 +149,7 @@ def test_without_resolved_names_resolve_everywhere(plain: Machine) -> None:
 
 def test_one_line_is_all_that_changes_in_resolv_conf(plain: Machine) -> None:
     said = plain.run("sh", "-c", "cat /etc/resolv.conf; stat -c ' %u:%g %a' /etc/resolv.conf")
-    ours = OWNERS.replace("\nnameserver", f"\n{dns.LINE}nameserver")
+    ours = OWNERS.replace("\nnameserver", f"\n{dns.NAMESERVER_LINE}nameserver")
     assert said.stdout.replace("\r", "") == ours.replace("\r", "") + " 0:33 640\n"
 
 
@@ -171,13 +171,17 @@ def test_a_line_that_another_program_overwrote_comes_back(plain: Machine) -> Non
 
     def back() -> bool | Waiting:
         said = plain.read("/etc/resolv.conf")
-        return said == f"{dns.LINE}nameserver {GATEWAY}\n" or Waiting(said)
+        return said == f"{dns.NAMESERVER_LINE}nameserver {GATEWAY}\n" or Waiting(said)
 
     wait_until(back, 60, "the line to be back")
     plain.write("/etc/resolv.conf", OWNERS, 0o640)
     plain.run("chown", "0:33", "/etc/resolv.conf")
     plain.run("systemctl", "restart", "nodeagent")
-    wait_until(lambda: dns.LINE in plain.read("/etc/resolv.conf"), 60, "the line in the old file")
+    wait_until(
+        lambda: dns.NAMESERVER_LINE in plain.read("/etc/resolv.conf"),
+        60,
+        "the line in the old file",
+    )
 
 
 def test_without_resolved_names_resolve_after_a_reboot(plain: Machine) -> None:

@@ -173,7 +173,7 @@ def indexed(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
 
 def test_to_install_again_changes_nothing(indexed: Machine) -> None:
     before = unit_pid(indexed, "nodeagent")
-    for words in ([], ["--spec", str(cloud_config.STAGE / "node.yaml")]):
+    for words in ([], ["--spec", str(cloud_config.STAGING_DIRECTORY / "node.yaml")]):
         said = indexed.run("nodeagent", "install", *words)
         assert (said.stdout, said.stderr) == ("", ""), "a line for each change"
     assert unit_pid(indexed, "nodeagent") == before
@@ -184,7 +184,7 @@ def test_cloud_init_finds_the_user_data_valid(
     indexed: Machine, data: dict[str, Any], role: spec.Role
 ) -> None:
     text = cluster.user_data({**data, "join": ["10.10.0.43"]}, role)
-    assert len(text.encode()) < cloud_config.LIMIT_BYTES
+    assert len(text.encode()) < cloud_config.MAX_BYTES
     indexed.write("/tmp/user-data", text)
     said = indexed.run("cloud-init", "schema", "--config-file", "/tmp/user-data")
     assert "Valid schema /tmp/user-data" in said.stdout + said.stderr

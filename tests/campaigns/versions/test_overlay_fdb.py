@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
-from nodeagent.machine.versions import numbers
+from nodeagent.machine.versions import version_numbers
 from tests.lab import backups, cluster, sites
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab
@@ -149,7 +149,7 @@ def test_diagnose_names_the_command_that_restores_forgotten_names(pair: Pair) ->
     This is the last test, for it replaces `db`.
     """
     server, worker = pair.server, pair.worker
-    if not (29,) <= numbers(server.sh("docker version -f '{{.Server.Version}}'")) < (29, 8):
+    if not (29,) <= version_numbers(server.sh("docker version -f '{{.Server.Version}}'")) < (29, 8):
         pytest.skip("NODEAGENT_LAB_DOCKERD names no Engine from 29.0 to 29.7")
     db = endpoint(worker, "db")
     look_up = f"docker exec {inspect(server, 'web')['Id']} nslookup -type=a shop_db."

@@ -69,7 +69,7 @@ def test_a_client_outside_follows_the_page(lab: Lab, server: Machine, worker: Ma
 def test_names_resolve_without_systemd_resolved(node: Machine) -> None:
     names.do_without_resolved(node)
     names.assert_all_resolve(node)
-    ours = names.OWNERS.replace("\nnameserver", f"\n{dns.LINE}nameserver")
+    ours = names.OWNERS.replace("\nnameserver", f"\n{dns.NAMESERVER_LINE}nameserver")
     assert cluster.inside(node, "/etc/resolv.conf").read_bytes() == ours.encode()
     assert node.sh("stat -c '%u:%g %a' /etc/resolv.conf") == "0:33 640"
     names.assert_outside_resolves_without_consul(node)

@@ -15,7 +15,7 @@ from tests.lab.lab import Machine
 
 
 def test_a_consul_that_hangs_is_named_and_then_restarted(server: Machine) -> None:
-    with cluster.shorter_waits([server], {"steps.consul.step.HUNG_S": 25}):
+    with cluster.shorter_waits([server], {"steps.consul.step.HANG_GRACE_S": 25}):
         hung = cluster.consul_pid(server)
         server.sh(f"kill -STOP {hung}; systemctl restart nodeagent", timeout_s=90)
         wait_says(server, "Consul to answer: it hangs")

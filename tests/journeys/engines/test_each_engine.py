@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.main_loop import SETTLED_S
+from nodeagent.agent.main_loop import IDLE_INTERVAL_S
 from nodeagent.errors import Exit
 from tests.lab import (
     cluster,
@@ -105,7 +105,9 @@ def test_a_name_follows_the_healthcheck(machine: Machine) -> None:
     late_s = [round(float(line), 2) for line in printed.split()]
     comes_s, goes_s = late_s[::2], late_s[1::2]
     print(f"Engine {FLAVOURS[machine.flavour].engine}: comes after {comes_s}, goes after {goes_s}")
-    assert max(statistics.median(comes_s), statistics.median(goes_s)) < SETTLED_S / 4, "by events"
+    assert max(statistics.median(comes_s), statistics.median(goes_s)) < IDLE_INTERVAL_S / 4, (
+        "by events"
+    )
     machine.sh("docker rm -f shop")
 
 

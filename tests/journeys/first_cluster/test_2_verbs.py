@@ -13,7 +13,11 @@ import yaml
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.errors import Exit
-from nodeagent.machine.adapters.terminal import ENTER, HOME, LEAVE
+from nodeagent.machine.adapters.terminal import (
+    CURSOR_HOME,
+    ENTER_ALTERNATE_SCREEN,
+    LEAVE_ALTERNATE_SCREEN,
+)
 from tests.lab import (
     cluster,
     pages,
@@ -88,8 +92,12 @@ def test_any_node_tells_how_all_stand(four: list[Machine]) -> None:
 def test_a_terminal_shows_all_nodes_live(four: list[Machine]) -> None:
     watch = "nodeagent status --cluster --watch --timeout 2"
     drawn = four[-1].run("script", "--quiet", "--return", "--command", watch, "/dev/null").stdout
-    assert drawn.count(HOME) == 1, "nothing was news"
-    assert drawn.index(ENTER) < drawn.index("4 of 4 nodes are ready") < drawn.index(LEAVE)
+    assert drawn.count(CURSOR_HOME) == 1, "nothing was news"
+    assert (
+        drawn.index(ENTER_ALTERNATE_SCREEN)
+        < drawn.index("4 of 4 nodes are ready")
+        < drawn.index(LEAVE_ALTERNATE_SCREEN)
+    )
 
 
 def test_prometheus_reads_how_a_node_stands(four: list[Machine]) -> None:

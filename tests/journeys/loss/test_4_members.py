@@ -58,7 +58,7 @@ def test_a_server_becomes_a_worker_and_a_server_again(site: Site) -> None:
     wait_servers(first, 2)
     cluster.wait_ready(site.all)
     assert cluster.status(turned)["about"]["role"] == "worker"
-    token = secrets.token(LocalPki(), keys.cluster_key, "server token")
+    token = secrets.derive_token(LocalPki(), keys.cluster_key, "server token")
     folders = [str(path) for path in (paths.SPEC.parent, paths.STATE, paths.RUN)]
     for secret in (keys.cluster_key, token):
         found = turned.run("grep", "-rlaF", "-e", secret.reveal(), *folders, check=False)

@@ -55,7 +55,7 @@ def test_a_worker_that_was_off_while_keys_were_rotated(server: Machine, worker: 
         server.run("nodeagent", "secrets", "rotate", keys, "--without", worker.name, timeout_s=120)
     worker.boot()
     assert "nodeagent install --secrets FILE" in wait_blocked(worker, "quorum")
-    files = cloud_config.files_of(server.sh("nodeagent user-data --role worker"))
+    files = cloud_config.parse_files(server.sh("nodeagent user-data --role worker"))
     [keys_file] = [file for file in files if file.path.endswith("/secrets.json")]
     worker.write("/root/new.json", keys_file.text, 0o600)
     worker.sh(printed("operations.md", "install --secrets", {"FILE": "/root/new.json"}))

@@ -117,7 +117,7 @@ def test_both_get_a_newer_engine_and_a_newer_consul(
     )
     major = int(engine.partition(".")[0])
     set_updates(pair, {"window": "never", "packages": ["engine", "consul"], "engine": major})
-    programs = {machine.read(str(paths.CONSUL_BINARY_OF)) for machine in pair}
+    programs = {machine.read(str(paths.CONSUL_BINARY_SOURCE)) for machine in pair}
     wait_due(server, pair, "docker.io", registry.CONSUL)
     server.run("nodeagent", "update", "--now")
 
@@ -132,7 +132,7 @@ def test_both_get_a_newer_engine_and_a_newer_consul(
         return all(map(str.startswith, said, expected)) or Waiting(said)
 
     wait_until(are_updated, 400, "both update slots to be over")
-    assert programs.isdisjoint(machine.read(str(paths.CONSUL_BINARY_OF)) for machine in pair)
+    assert programs.isdisjoint(machine.read(str(paths.CONSUL_BINARY_SOURCE)) for machine in pair)
 
 
 @pytest.mark.ends_cluster

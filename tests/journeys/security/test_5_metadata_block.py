@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.main_loop import SETTLED_S
+from nodeagent.agent.main_loop import IDLE_INTERVAL_S
 from nodeagent.paths import METADATA_BLOCK_UNIT
 from tests.lab import cluster, metadata
 from tests.lab.host import Waiting, wait_until
@@ -140,7 +140,7 @@ def test_removed_rules_are_back_without_waiting_for_the_slow_timer(machine: Mach
     for _ in range(times):
         remove_rules(machine)
         wait_rules(machine)
-    by_the_timer = 1 + (time.monotonic() - began) / (0.8 * SETTLED_S)
+    by_the_timer = 1 + (time.monotonic() - began) / (0.8 * IDLE_INTERVAL_S)
     print(f"{times} repairs; the slow timer alone would have made {by_the_timer:.1f} at most")
     assert by_the_timer < times
     assert repairs(machine) > before

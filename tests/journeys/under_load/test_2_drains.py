@@ -90,7 +90,10 @@ def test_with_balance_an_empty_node_gets_a_task(serving: Serving) -> None:
         state = traffic.inspect(server, "four").get("UpdateStatus", {}).get("State")
         return (worker.name in nodes and state == "completed") or Waiting([nodes, state])
 
-    waits = {"features.drain.rebalance.SETTLE_S": 2, "features.drain.rebalance.REST_S": 2}
+    waits = {
+        "features.drain.rebalance.NODE_CHANGE_DELAY_S": 2,
+        "features.drain.rebalance.MIN_MOVE_INTERVAL_S": 2,
+    }
     with cluster.shorter_waits([server], waits), no_request_lost(serving):
         cluster.edit_spec(server, balance=True)
         wait_until(has_a_task, 180, "the tasks to be spread")

@@ -155,7 +155,7 @@ FAULTS = (
     Fault("consul-stopped", sh(STOP), "unit.consul", "is stopped"),
     Fault(
         "consul-program-gone",
-        sh(f"rm {paths.CONSUL_BINARY} {paths.CONSUL_BINARY_OF}; {RESTART}"),
+        sh(f"rm {paths.CONSUL_BINARY} {paths.CONSUL_BINARY_SOURCE}; {RESTART}"),
         "unit.consul",
         "program is not there",
     ),

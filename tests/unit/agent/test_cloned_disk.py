@@ -11,11 +11,11 @@ from nodeagent import paths
 from nodeagent.agent import cloned_disk
 from nodeagent.agent.cloned_disk import BootState
 from nodeagent.converge.changes import MoveFile
-from nodeagent.steps.node.identity import IdentityState, Record
+from nodeagent.steps.node.identity import IdentityRecord, IdentityState
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import SWARM_STATE, make_spec
 
-RECORD = Record("demo", "abc", "on", "worker", "10.10.0.21", instance="3164444")
+RECORD = IdentityRecord("demo", "abc", "on", "worker", "10.10.0.21", instance="3164444")
 MACHINE = IdentityState("abc", "worker21", "10.10.0.21", "", RECORD.dump(), instance="3164444")
 STATE = '{"RemoteAddr":"10.10.0.211:2377","ListenAddr":"10.10.0.21:2377","DataPathAddr":""}'
 BASE = BootState(
@@ -54,7 +54,7 @@ def recorded(state: BootState, text: str | None) -> BootState:
             id="copied-and-without-an-address-yet",
         ),
         pytest.param(
-            replace(COPY, machine=replace(COPY.machine, running=("docker.service",))),
+            replace(COPY, machine=replace(COPY.machine, running_units=("docker.service",))),
             ["wait docker.service to stop"],
             id="copied-and-running",
         ),
@@ -62,7 +62,7 @@ def recorded(state: BootState, text: str | None) -> BootState:
         pytest.param(replace(AWAY, is_manager=True), RIGHT, id="moved-manager"),
         pytest.param(replace(AWAY, swarm=None), RIGHT, id="moved-and-in-no-native-swarm"),
         pytest.param(
-            replace(AWAY, machine=replace(AWAY.machine, running=("docker.service",))),
+            replace(AWAY, machine=replace(AWAY.machine, running_units=("docker.service",))),
             RIGHT,
             id="moved-while-it-ran",
         ),

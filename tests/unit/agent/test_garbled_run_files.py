@@ -23,7 +23,7 @@ READY = Cycle((StepResult("quorum", "done", "3 servers"), StepResult("swarm", "d
 
 def status_shown(files: Files) -> str:
     known = status.read_status(files)
-    return status.status_text(known, 80) + status.sentence_of(known)
+    return status.status_text(known, 80) + status.status_line(known)
 
 
 def timeline_shown(files: Files) -> str:
@@ -48,9 +48,9 @@ def written(machine: Machine) -> Machine:
     boot = timeline.Timeline(host, "key")
     boot.begin_round()
     for result in READY.results:
-        file.update(result)
+        file.update_step(result)
         boot.record_step(result)
-    file.settle(READY)
+    file.update_node(READY)
     boot.end_round(READY)
     pause.begin(host, "alice", "slow disks")
     return machine

@@ -17,10 +17,10 @@ from nodeagent import paths
 from nodeagent.agent import timeline
 from nodeagent.agent.main_loop import (
     BACKOFF_FACTOR,
-    LONGEST_S,
+    IDLE_INTERVAL_S,
+    MAX_RETRY_S,
     MIN_RETRY_S,
     RESUME_POLL_S,
-    SETTLED_S,
     STUCK_S,
     WATCHDOG_INTERVAL_S,
     Loop,
@@ -292,7 +292,7 @@ def test_the_round_of_another_process_is_waited_for(rig: Build) -> None:
 def test_the_lock_is_free_between_rounds(rig: Build) -> None:
     agent = rig(fixed(wait("others")))
     held: list[bool] = []
-    agent.clock.on_wait = lambda: held.append(agent.machine.files.is_held(paths.LOCK))
+    agent.clock.on_wait = lambda: held.append(agent.machine.files.is_locked(paths.LOCK))
     agent.run(3)
     assert held == [False, False]
 
@@ -345,11 +345,11 @@ def test_the_pause_is_a_twentieth_of_the_wait_between_its_bounds(rig: Build) -> 
     agent = rig(fixed(wait("others")))
     agent.run(300)
     for lasted, slept in pauses(agent):
-        assert slept == pytest.approx(min(max(MIN_RETRY_S, BACKOFF_FACTOR * lasted), LONGEST_S)), (
-            lasted
-        )
+        assert slept == pytest.approx(
+            min(max(MIN_RETRY_S, BACKOFF_FACTOR * lasted), MAX_RETRY_S)
+        ), lasted
     assert agent.clock.waits[0] == pytest.approx(MIN_RETRY_S)
-    assert agent.clock.waits[-1] == LONGEST_S
+    assert agent.clock.waits[-1] == MAX_RETRY_S
 
 
 def test_a_new_message_makes_the_pause_short_again(rig: Build) -> None:
@@ -371,7 +371,7 @@ def test_changes_that_never_help_do_not_keep_the_pause_short(rig: Build) -> None
 
     agent = rig(fixed(change(InVain())))
     agent.run(300)
-    assert agent.clock.waits[-1] == LONGEST_S
+    assert agent.clock.waits[-1] == MAX_RETRY_S
 
 
 def test_the_same_failure_is_one_log_line_and_one_wait(
@@ -388,13 +388,13 @@ def test_the_same_failure_is_one_log_line_and_one_wait(
         agent.run(300)
     (message,) = caplog.messages
     assert message.startswith("failing at first: could not ask Consul: dial tcp 10.10.0.11:8300")
-    assert agent.clock.waits[-1] == LONGEST_S
+    assert agent.clock.waits[-1] == MAX_RETRY_S
 
 
 def test_a_ready_node_sleeps_long(rig: Build) -> None:
     agent = rig(fixed(done("fine")))
     agent.run(3)
-    assert sum(agent.clock.waits) == pytest.approx(2 * SETTLED_S)
+    assert sum(agent.clock.waits) == pytest.approx(2 * IDLE_INTERVAL_S)
 
 
 @pytest.mark.parametrize("fault", ["no leader", "hung"])
@@ -412,7 +412,7 @@ def test_a_ready_node_notices_soon_that_consul_is_led_no_more(rig: Build, fault:
 
     agent.clock.on_wait = once
     agent.run(agent.cycles + 2)
-    assert agent.clock.t - began < SETTLED_S
+    assert agent.clock.t - began < IDLE_INTERVAL_S
     assert sum(agent.clock.waits[-1:]) == WATCHDOG_INTERVAL_S
 
 
@@ -489,7 +489,7 @@ def test_jitter_spreads_the_pause_by_a_fifth(rig: Build, factor: float) -> None:
     agent.loop.jitter = jitter
     agent.run(2)
     assert asked == [(0.8, 1.2)]
-    assert sum(agent.clock.waits) == pytest.approx(SETTLED_S * factor)
+    assert sum(agent.clock.waits) == pytest.approx(IDLE_INTERVAL_S * factor)
 
 
 def test_a_deadline_ends_the_run(rig: Build) -> None:

@@ -14,7 +14,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.machine.adapters.pki import LocalPki
 from tests import programs
 from tests.unit.agent.test_main_loop import Build, rig
-from tests.unit.agent.test_status import ABOUT, READY, STORIES, status_after
+from tests.unit.agent.test_status import ABOUT, READY, SCENARIOS, status_after
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import NOW
 
@@ -24,7 +24,7 @@ parser: Any = importlib.import_module("prometheus_client.parser")
 
 def rendered(scenario: str) -> str:
     ends = {"consul": NOW} if scenario == "ready" else {}
-    return metrics.render(ABOUT, status_after(STORIES[scenario]), ends)
+    return metrics.render(ABOUT, status_after(SCENARIOS[scenario]), ends)
 
 
 def samples(text: str) -> dict[tuple[str, ...], float]:
@@ -58,7 +58,7 @@ def promtool(text: str) -> tuple[int, str]:
     return result.returncode, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("scenario", STORIES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_promtool_has_no_objections(scenario: str) -> None:
     assert promtool(rendered(scenario)) == (0, "")
 

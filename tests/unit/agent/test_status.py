@@ -13,13 +13,13 @@ import pytest
 
 from nodeagent import __version__, paths
 from nodeagent.agent.status import (
-    Lines,
+    ProgressPrinter,
     StatusFile,
     plan_json,
     plan_row,
     plan_text,
     read_status,
-    sentence_of,
+    status_line,
     status_text,
 )
 from nodeagent.agent.step_order import STEPS
@@ -67,7 +67,7 @@ def held(*names: str) -> list[StepResult]:
     return [StepResult(name, "held", "after engine") for name in names]
 
 
-STORIES: dict[str, list[StepResult]] = {
+SCENARIOS: dict[str, list[StepResult]] = {
     "ready": READY,
     "waiting": [
         *READY[:4],
@@ -106,61 +106,61 @@ def status_after(*rounds: Iterable[StepResult], running: bool = True) -> dict[st
         for result in cycle.results:
             clock.t += 1.25
             if result.name in NAMES:
-                status.update(result)
-        status.settle(cycle)
+                status.update_step(result)
+        status.update_node(cycle)
     if running:
-        files.held.add(paths.ALIVE)
+        files.held.add(paths.AGENT_LOCK)
         files.texts[Path("/proc/4711")] = ""
     written = read_status(files)
     assert written is not None
     return written
 
 
-@pytest.mark.parametrize("scenario", STORIES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_status_for_people(scenario: str) -> None:
     before = [READY] if scenario in ("spec-wrong", "locked", "blocked") else []
     assert_golden(
-        f"status.{scenario}.txt", status_text(status_after(*before, STORIES[scenario]), 80)
+        f"status.{scenario}.txt", status_text(status_after(*before, SCENARIOS[scenario]), 80)
     )
 
 
 def test_status_of_an_agent_that_is_not_running() -> None:
-    status = status_after(STORIES["waiting"], running=False)
+    status = status_after(SCENARIOS["waiting"], running=False)
     assert_golden("status.not-running.txt", status_text(status, 80))
-    assert sentence_of(status) == "nodeagent is not running"
+    assert status_line(status) == "nodeagent is not running"
 
 
 def test_status_of_an_agent_that_never_ran() -> None:
     assert read_status(FakeFiles()) is None
     assert_golden("status.never-ran.txt", status_text(None, 80))
-    assert sentence_of(None) == "nodeagent has not run since this machine booted"
+    assert status_line(None) == "nodeagent has not run since this machine booted"
 
 
 def test_status_while_the_first_change_is_made() -> None:
     files = FakeFiles({Path("/proc/4711"): ""})
-    files.held.add(paths.ALIVE)
+    files.held.add(paths.AGENT_LOCK)
     status = StatusFile(files, FakeClock(), 4711, "server11", NAMES, ABOUT)
-    status.update(READY[0])
-    status.update(StepResult("consul", "changing", "pull image hashicorp/consul:1.21"))
+    status.update_step(READY[0])
+    status.update_step(StepResult("consul", "changing", "pull image hashicorp/consul:1.21"))
     assert_golden("status.starting.txt", status_text(read_status(files), 80))
 
 
 @pytest.mark.parametrize("columns", [50, 60, 80, 100, 132])
 @pytest.mark.parametrize("running", [True, False])
-@pytest.mark.parametrize("scenario", STORIES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_no_line_is_wider_than_the_terminal(scenario: str, running: bool, columns: int) -> None:
-    text = status_text(status_after(READY, STORIES[scenario], running=running), columns)
+    text = status_text(status_after(READY, SCENARIOS[scenario], running=running), columns)
     assert max(map(len, text.splitlines())) <= columns
     assert text.endswith("\n")
 
 
 def test_a_command_to_be_copied_is_not_broken_at_its_hyphens() -> None:
-    text = status_text(status_after(STORIES["blocked"]), 80)
+    text = status_text(status_after(SCENARIOS["blocked"]), 80)
     assert "unix:///run/nodeagent-engine/docker.sock" in text
 
 
 def test_the_fix_stands_on_lines_of_its_own() -> None:
-    lines = status_text(status_after(STORIES["blocked"]), 80).splitlines()
+    lines = status_text(status_after(SCENARIOS["blocked"]), 80).splitlines()
     assert lines[0] == "server11: blocked at engine"
     assert any(line.strip().startswith("fix: remove one of the two") for line in lines)
 
@@ -173,7 +173,7 @@ def test_security_off_is_said_where_everybody_sees_it() -> None:
 
 
 def test_the_time_of_a_step_is_shown_only_while_it_is_done() -> None:
-    text = status_text(status_after(READY, STORIES["blocked"]), 80)
+    text = status_text(status_after(READY, SCENARIOS["blocked"]), 80)
     engine = next(line for line in text.splitlines() if "engine " in line)
     assert engine.startswith("  XX  engine")
     assert not engine.rstrip().endswith(" s")
@@ -185,13 +185,13 @@ def test_a_status_is_worth_something_while_its_writer_runs(
     may_read_lock: bool, is_there: bool
 ) -> None:
     class LockedFiles(FakeFiles):
-        def is_held(self, path: Path) -> bool:
+        def is_locked(self, path: Path) -> bool:
             if not may_read_lock:
                 raise HostError("look at", path, "Permission denied")
             return True
 
     files = LockedFiles()
-    StatusFile(files, FakeClock(), 4711, "server11", NAMES).settle(Cycle(tuple(READY)))
+    StatusFile(files, FakeClock(), 4711, "server11", NAMES).update_node(Cycle(tuple(READY)))
     if is_there:
         files.texts[Path("/proc/4711")] = ""
     status = read_status(files)
@@ -215,10 +215,10 @@ def assert_fits(value: object, name: str) -> None:
 
 
 @pytest.mark.parametrize("running", [True, False])
-@pytest.mark.parametrize("scenario", STORIES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_status_fits_its_schema(scenario: str, running: bool) -> None:
-    assert_fits(status_after(STORIES[scenario], running=running), "status.schema.json")
-    assert_fits(status_after(READY, STORIES[scenario], running=running), "status.schema.json")
+    assert_fits(status_after(SCENARIOS[scenario], running=running), "status.schema.json")
+    assert_fits(status_after(READY, SCENARIOS[scenario], running=running), "status.schema.json")
 
 
 def test_a_status_that_never_was_fits_its_schema() -> None:
@@ -241,7 +241,7 @@ def test_the_schema_of_the_status_refuses(spoil: dict[str, object]) -> None:
 
 
 def test_status_for_programs() -> None:
-    status = {**status_after(READY, STORIES["blocked"]), "agent_version": "(the version)"}
+    status = {**status_after(READY, SCENARIOS["blocked"]), "agent_version": "(the version)"}
     assert_golden("status.blocked.json", json.dumps(status, indent=2) + "\n")
 
 
@@ -319,13 +319,13 @@ def test_the_schema_of_the_plan_refuses(spoil: dict[str, object]) -> None:
 def test_live_progress_is_one_line_for_each_change() -> None:
     out = io.StringIO()
     files, clock = FakeFiles(), FakeClock()
-    status = StatusFile(files, clock, 1, "server11", NAMES, listener=Lines(out))
-    status.update(READY[0])
-    status.update(READY[0])
+    status = StatusFile(files, clock, 1, "server11", NAMES, listener=ProgressPrinter(out))
+    status.update_step(READY[0])
+    status.update_step(READY[0])
     clock.t += 12.34
-    status.update(StepResult("consul", "changing", "pull image hashicorp/consul:1.21"))
-    status.update(StepResult("quorum", "held", "after consul"))
-    status.update(READY[1])
+    status.update_step(StepResult("consul", "changing", "pull image hashicorp/consul:1.21"))
+    status.update_step(StepResult("quorum", "held", "after consul"))
+    status.update_step(READY[1])
     assert out.getvalue().splitlines() == [
         "   0.0 s  ok  identity  server11 at 10.10.0.11",
         "  12.3 s  ..  consul    pull image hashicorp/consul:1.21",
@@ -347,8 +347,8 @@ def test_the_file_is_written_only_after_a_change() -> None:
     for _ in range(10):
         clock.t += 30
         for result in READY:
-            status.update(result)
-        status.settle(Cycle(tuple(READY)))
+            status.update_step(result)
+        status.update_node(Cycle(tuple(READY)))
     assert files.writes == len(READY) + 1
 
 

@@ -25,8 +25,8 @@ from nodeagent.diagnose.report import Paint
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.model import Entry
-from nodeagent.machine.terminal_text import readable
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.machine.terminal_text import sanitize
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.agent.test_status import assert_fits, jsonschema
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, FakeFiles, Machine, World, make_spec
@@ -224,7 +224,7 @@ def test_a_boot_begins_with_the_kernel_or_with_the_container(
 ) -> None:
     def uptime(marker: Path) -> float:
         monkeypatch.setattr(paths, "IN_CONTAINER", marker)
-        clock._machine_began_s.cache_clear()
+        clock._machine_start_s.cache_clear()
         return clock.SystemClock().uptime()
 
     kernel_s = float(Path("/proc/uptime").read_text().split()[0])
@@ -286,7 +286,7 @@ def test_every_node_may_publish_it_by_its_own_token() -> None:
     assert cycle.is_ready
     prefix = make_spec().key_prefix
     for machine in machines:
-        Timeline(machine.host, Keys(prefix).timeline(machine.name)).end_round(cycle)
+        Timeline(machine.host, KvKeys(prefix).timeline(machine.name)).end_round(cycle)
     entries = machines[0].consul.get(f"{prefix}nodes/")
     assert {f"{prefix}nodes/{machine.name}/timeline" for machine in machines} <= set(entries)
 
@@ -336,7 +336,7 @@ def test_svg(machine: Machine, scenario: str) -> None:
 
 def test_colours_do_not_change_the_text(machine: Machine) -> None:
     boots = cluster(machine)
-    painted = readable(text(boots, 80, Paint(is_on=True)))
+    painted = sanitize(text(boots, 80, Paint(is_on=True)))
     assert painted != text(boots, 80, PLAIN)
     assert re.sub(r"\x1b\[[0-9;]*m", "", painted) == text(boots, 80, PLAIN)
 

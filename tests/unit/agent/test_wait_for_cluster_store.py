@@ -20,7 +20,7 @@ from tests.unit.clusters.classic import CLASSIC_ENGINE, converge_classic, ready_
 from tests.unit.clusters.native import cycle
 from tests.unit.fakes import Machine, World, make_spec
 
-STORE = {"cluster-store": engine_options.STORE_URL, "cluster-advertise": "10.10.0.11:2376"}
+STORE = {"cluster-store": engine_options.CLUSTER_STORE_URL, "cluster-advertise": "10.10.0.11:2376"}
 OTHERS = {"debug": True, "log-opts": {"max-size": "1m"}}
 OWNERS_ADVERTISE = {**STORE, "cluster-advertise": "eth0:2376"}
 CLASSIC = {"live-restore": True, "tlsverify": True}
@@ -59,7 +59,7 @@ def file_of(machine: Machine) -> Any:
         pytest.param({**STORE, **OTHERS}, STORE, OTHERS, id="both-are-ours"),
         pytest.param(STORE, STORE, {}, id="nothing-else-there"),
         pytest.param(
-            {**OWNERS_ADVERTISE, **OTHERS}, {"cluster-store": engine_options.STORE_URL},
+            {**OWNERS_ADVERTISE, **OTHERS}, {"cluster-store": engine_options.CLUSTER_STORE_URL},
             {"cluster-advertise": "eth0:2376", **OTHERS}, id="the-owners-key-of-the-same-name",
         ),
         pytest.param(
@@ -176,10 +176,10 @@ def test_it_is_held_until_there_is_a_quorum_and_no_longer(after: int) -> None:
     machine.clock.on_wait = wait
     prepare(machine.host)
     assert len(waits) == after
-    assert not machine.files.exists(paths.STORE_MISSED)
+    assert not machine.files.exists(paths.CLUSTER_STORE_MISSED)
     assert (
         json.loads(machine.files.texts[paths.DAEMON_JSON])["cluster-store"]
-        == engine_options.STORE_URL
+        == engine_options.CLUSTER_STORE_URL
     )
 
 
@@ -193,16 +193,16 @@ def test_it_is_let_go_at_last_and_that_is_marked() -> None:
         <= machine.clock.t - began_s
         <= QUORUM_TIMEOUT_S + wait_for_cluster_store.RETRY_S
     )
-    assert machine.files.exists(paths.STORE_MISSED)
+    assert machine.files.exists(paths.CLUSTER_STORE_MISSED)
     assert machine.files.texts[paths.DAEMON_JSON] == file, "it keeps the option, and tries"
 
 
 def test_a_start_that_has_its_store_needs_no_other() -> None:
     """One by hand, for instance, after the one that had not."""
     machine = alone()
-    machine.files.texts[paths.STORE_MISSED] = ""
+    machine.files.texts[paths.CLUSTER_STORE_MISSED] = ""
     prepare(machine.host)
-    assert not machine.files.exists(paths.STORE_MISSED)
+    assert not machine.files.exists(paths.CLUSTER_STORE_MISSED)
 
 
 def test_it_never_takes_the_agents_lock() -> None:
@@ -211,14 +211,14 @@ def test_it_never_takes_the_agents_lock() -> None:
     with machine.files.try_lock(paths.LOCK):
         prepare(machine.host)
         down_clock = machine.clock.t
-        assert machine.files.is_held(paths.LOCK)
+        assert machine.files.is_locked(paths.LOCK)
     assert machine.clock.t == down_clock
 
 
 def test_the_marker_leads_to_one_restart_under_the_lock() -> None:
     world = ready_classic_cluster(workers=1)
     for name in ("server11", "worker21"):
-        world.machines[name].files.texts[paths.STORE_MISSED] = ""
+        world.machines[name].files.texts[paths.CLUSTER_STORE_MISSED] = ""
     before = {name: machine.systemd.restarts for name, machine in world.machines.items()}
     holders: list[tuple[str, str]] = []
 
@@ -244,8 +244,10 @@ def test_the_marker_leads_to_one_restart_under_the_lock() -> None:
 def test_a_node_whose_engine_has_missed_its_store_is_not_ready() -> None:
     world = ready_classic_cluster(workers=0)
     machine = world.machines["server11"]
-    machine.files.texts[paths.STORE_MISSED] = ""
-    machine.files.remove(paths.STORE_READY)  # as after a boot, where the step `signing` writes it
+    machine.files.texts[paths.CLUSTER_STORE_MISSED] = ""
+    machine.files.remove(
+        paths.CLUSTER_STORE_READY
+    )  # as after a boot, where the step `signing` writes it
     result = cycle(machine)
     assert not result.is_ready
     assert result.message == (

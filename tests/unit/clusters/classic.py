@@ -58,7 +58,7 @@ def manager_infos(world: World) -> dict[str, ManagerInfo]:
 def engine_may_use_store(machine: Machine) -> bool:
     """Whether Consul accepts the token that the Engine has read at its start."""
     engine_port = machine.systemd.port
-    token = port.token(machine.host)
+    token = port.read_engine_token(machine.host)
     return (
         engine_port is not None
         and token is not None

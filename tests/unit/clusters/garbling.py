@@ -15,7 +15,7 @@ from nodeagent.machine.host_wrappers import cached_consul
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.steps.consul import acl
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.fakes import World, is_allowed
 from tests.unit.simulation.consul_access import Rules
 
@@ -91,7 +91,10 @@ def rules_of_worker(world: World, worker: str) -> list[Rules]:
     rules: list[Rules] = []
     for token in world.tokens.values():
         is_for_enrolment = token.description.endswith(" enrolment")
-        if is_for_enrolment or worker in (acl.holder(token), acl.engine_holder(token)):
+        if is_for_enrolment or worker in (
+            acl.node_token_holder(token),
+            acl.engine_token_holder(token),
+        ):
             policies = [world.policies[name] for name in token.policies]
             rules.append(tuple(rule for policy in policies for rule in policy.rules))
     assert len(rules) >= 2, "the worker's own token, and that of its user-data"
@@ -116,8 +119,8 @@ def writable_keys(world: World, worker: str, asked: Iterable[str]) -> list[str]:
 
 def _keys_with_a_name(prefix: str, node: str) -> Iterator[str]:
     """Yield all keys that `Keys` knows, those of this node where each node has one."""
-    keys = Keys(prefix)
-    for name, member in inspect.getmembers(Keys):
+    keys = KvKeys(prefix)
+    for name, member in inspect.getmembers(KvKeys):
         if name.startswith("_") or name in ("prefix", "readable"):
             continue
         yield getattr(keys, name) if isinstance(member, property) else member(keys, node)

@@ -9,10 +9,10 @@ from typing import Any
 
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.features.drain import step as drain
-from nodeagent.features.drain.drain_client import Drainer
+from nodeagent.features.drain.drain_client import DrainClient
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.swarm_services import with_force_update
-from nodeagent.steps.records.drain_records import ASKED, Answer
+from nodeagent.steps.records.drain_records import MANUAL, DrainStatus
 from nodeagent.steps.swarm import manage_members, node_labels
 from tests.unit.branches import Apply, Killed
 from tests.unit.clusters.native import ready_cluster
@@ -64,7 +64,7 @@ class Shop:
         return with_force_update(self.spec(service), 0)
 
     def update(self, service: str, spec: dict[str, Any]) -> None:
-        self["server12"].engine.swarm_update(self.orchestrator.services[service], spec)
+        self["server12"].engine.swarm_update_service(self.orchestrator.services[service], spec)
 
     def round(self, seconds: float = 1) -> None:
         """Every agent that is up makes a round, the Swarm a step, and time passes."""
@@ -92,16 +92,18 @@ class Shop:
             self.round(seconds)
         raise AssertionError(self.messages)
 
-    def drainer(self, name: str) -> Drainer:
+    def drainer(self, name: str) -> DrainClient:
         """What speaks for a node; the cluster makes a round whenever it waits."""
         self[name].clock.on_wait = self.round
-        return Drainer(self[name].spec, self[name].host, name)
+        return DrainClient(self[name].spec, self[name].host, name)
 
-    def drain(self, name: str, *, within_s: int = 300, is_forced: bool = False) -> Answer:
+    def drain(self, name: str, *, within_s: int = 300, is_forced: bool = False) -> DrainStatus:
         drainer = self.drainer(name)
-        return drainer.follow(drainer.ask(ASKED, within_s, is_forced=is_forced), lambda _: None)
+        return drainer.wait_for_drain(
+            drainer.request_drain(MANUAL, within_s, is_forced=is_forced), lambda _: None
+        )
 
     def undrain(self, name: str) -> None:
         drainer = self.drainer(name)
-        drainer.take_back()
-        assert drainer.wait_until_back()
+        drainer.cancel_request()
+        assert drainer.wait_until_undrained()

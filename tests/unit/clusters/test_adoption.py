@@ -10,10 +10,10 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import RefusedError
-from nodeagent.features.drain.drain_client import Drainer
+from nodeagent.features.drain.drain_client import DrainClient
 from nodeagent.operations import reset
 from nodeagent.operations.adoption import on_node
-from nodeagent.spec.address import interface_of
+from nodeagent.spec.address import interface_with_address
 from nodeagent.steps.node import dns
 from nodeagent.steps.node.adoption import Adoption
 from tests.unit.branches import Apply, killed_at_each_change
@@ -40,7 +40,7 @@ def by_hand() -> World:
 
 def adopt(machine: Machine) -> None:
     machine.files.write(
-        paths.ADOPTED, on_node.adoption_of(machine.spec, machine.host).dump(), 0o600
+        paths.ADOPTED, on_node.adoption_record(machine.spec, machine.host).dump(), 0o600
     )
 
 
@@ -98,7 +98,9 @@ def test_a_node_that_advertises_another_address_does_not_leave() -> None:
 def test_what_an_old_entry_had_is_not_given_to_the_adopted_one() -> None:
     world = by_hand()
     first, worker = world.machines["server11"], world.machines["worker21"]
-    first.engine.swarm_change(worker.engine.node_id, availability="drain", labels={"old": "yes"})
+    first.engine.swarm_update_node(
+        worker.engine.node_id, availability="drain", labels={"old": "yes"}
+    )
     worker.engine.swarm_leave()
     worker.engine.swarm_join(worker.address, "10.10.0.11:2377", first.engine.swarm_tokens()[0])
     worker.files.remove(paths.ADOPTED)
@@ -124,8 +126,8 @@ def switch(world: World, name: str, *, is_as_found: bool) -> list[str]:
         return cycle(machine)
 
     machine.clock.on_wait = let_others_work
-    drainer = Drainer(machine.spec, machine.host, name)
-    on_node.switch(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
+    drainer = DrainClient(machine.spec, machine.host, name)
+    on_node.switch_options(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
     return seen
 
 
@@ -149,7 +151,7 @@ def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
 def test_a_narrow_network_is_among_the_options_of_the_one_restart() -> None:
     world = by_hand()
     worker = world.machines["worker21"]
-    card = interface_of(worker.address, worker.host.network.interfaces())
+    card = interface_with_address(worker.address, worker.host.network.interfaces())
     worker.files.write(Path("/sys/class/net", card, "mtu"), "1450\n", None)
     before = owners(world)
     converge(world)
@@ -166,7 +168,7 @@ def test_a_node_that_is_reset_stays_in_the_swarm_and_is_forgotten(name: str) -> 
     first, machine = world.machines["server11"], world.machines[name]
     nodes = first.engine.swarm_nodes()
     assert "--force" not in reset.losses(machine.host).values()
-    assert reset.from_engines(machine.host) == []
+    assert reset.engine_cleanup_changes(machine.host) == []
     on_node.release(machine.spec, machine.host)
     machine.systemd.stop(paths.CONSUL_UNIT)
     for _ in range(3):
@@ -179,8 +181,8 @@ def test_a_machine_that_cannot_be_that_node_is_refused() -> None:
     world = by_hand()
     worker = world.machines["worker21"]
     with pytest.raises(RefusedError, match="`role: worker`"):
-        on_node.adoption_of(replace(worker.spec, role="server"), worker.host)
+        on_node.adoption_record(replace(worker.spec, role="server"), worker.host)
     worker.engine.swarm_leave()
     with pytest.raises(RefusedError, match="no member of a Swarm"):
-        on_node.adoption_of(worker.spec, worker.host)
+        on_node.adoption_record(worker.spec, worker.host)
     assert Adoption.read(cluster().machines["worker21"].files) is None

@@ -124,7 +124,9 @@ def test_all_nodes_lose_power_and_come_back() -> None:
         machine.boot()
     # Those that came first have waited for a quorum in vain, and started without their store.
     without_store = [
-        name for name, machine in world.machines.items() if machine.files.exists(paths.STORE_MISSED)
+        name
+        for name, machine in world.machines.items()
+        if machine.files.exists(paths.CLUSTER_STORE_MISSED)
     ]
     assert without_store == ["server11"]
     restarts = {name: machine.systemd.restarts for name, machine in world.machines.items()}
@@ -137,7 +139,7 @@ def test_all_nodes_lose_power_and_come_back() -> None:
     ]
     assert restarted == without_store, "only their containers need another start for their networks"
     for machine in world.machines.values():
-        assert not machine.files.exists(paths.STORE_MISSED)
+        assert not machine.files.exists(paths.CLUSTER_STORE_MISSED)
 
 
 def primary_of(world: World) -> Machine:
@@ -165,14 +167,14 @@ def test_the_primarys_machine_dies_and_another_leads() -> None:
 def test_a_manager_that_died_finds_its_old_lock_in_its_way_and_gets_rid_of_it() -> None:
     world = ready_classic_cluster()
     machine = primary_of(world)
-    lock = world.kv[membership.LEADER].session
-    machine.system_engine.restart_container(membership.MANAGER)
+    lock = world.kv[membership.LEADER_KEY].session
+    machine.system_engine.restart_container(membership.MANAGER_CONTAINER)
     assert manager_infos(world)[machine.name].role == "replica"
-    assert world.kv[membership.LEADER].session == lock, "which nobody else can take"
+    assert world.kv[membership.LEADER_KEY].session == lock, "which nobody else can take"
     cycle(machine)
-    assert world.kv[membership.LEADER].session == lock, "not at once: it may be new in its role"
+    assert world.kv[membership.LEADER_KEY].session == lock, "not at once: it may be new in its role"
     converge_classic(world)
-    assert world.kv[membership.LEADER].session not in ("", lock)
+    assert world.kv[membership.LEADER_KEY].session not in ("", lock)
     assert_one_classic_swarm(world)
 
 
@@ -224,7 +226,11 @@ def test_an_engine_upgraded_beyond_classic_swarm_starts_all_the_same(
         )
         assert machine.engine_is_up
         options = json.loads(machine.engine.runs_with or "")
-        assert not options.keys() & {*engine_options.STORE, "tlsverify", "live-restore"}
+        assert not options.keys() & {
+            *engine_options.CLUSTER_STORE_OPTIONS,
+            "tlsverify",
+            "live-restore",
+        }
         assert machine.systemd.port is None, "a port without TLS is no port"
 
 

@@ -10,15 +10,15 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle, run_cycle
 from nodeagent.features.drain import drain_client, rebalance
-from nodeagent.features.drain.on_shutdown import AT_SHUTDOWN, ShutdownDrain
+from nodeagent.features.drain.on_shutdown import SHUTDOWN_UNIT, ShutdownDrain
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
 from nodeagent.machine.termination_notice import TerminationNotice
 from nodeagent.operations.leave import leave_cluster
 from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 
-KEYS = Keys("nodeagent/demo/")
+KEYS = KvKeys("nodeagent/demo/")
 
 
 def mounted(**mount: Any) -> dict[str, Any]:
@@ -33,7 +33,7 @@ def assert_untouched(shop: Shop, name: str) -> None:
 @pytest.mark.parametrize("had", ["active", "pause", "drain"])
 def test_a_node_gets_the_availability_that_it_had(had: str) -> None:
     shop = Shop()
-    shop["server11"].engine.swarm_change(shop.nodes["worker21"].id, availability=had)
+    shop["server11"].engine.swarm_update_node(shop.nodes["worker21"].id, availability=had)
     assert shop.drain("worker21").state == "done"
     shop.undrain("worker21")
     assert shop.nodes["worker21"].availability == had
@@ -42,7 +42,7 @@ def test_a_node_gets_the_availability_that_it_had(had: str) -> None:
 def test_a_node_that_somebody_makes_active_by_hand_stays_so() -> None:
     shop = Shop()
     shop.drain("worker21")
-    shop["server11"].engine.swarm_change(shop.nodes["worker21"].id, availability="active")
+    shop["server11"].engine.swarm_update_node(shop.nodes["worker21"].id, availability="active")
     shop.rounds(3)
     assert_untouched(shop, "worker21")
 
@@ -51,7 +51,7 @@ def test_nodes_that_go_together_do_not_get_each_others_tasks() -> None:
     shop = Shop()
     shop.create("web", "worker21", "worker22", UpdateConfig=START_FIRST)
     for name in ("worker21", "worker22"):
-        shop.drainer(name).ask(drain_records.ASKED, 300, is_forced=False)
+        shop.drainer(name).request_drain(drain_records.MANUAL, 300, is_forced=False)
     shop.rounds()
     assert not {"worker21", "worker22"} & {*shop.task_nodes("web")}
     assert (shop.orchestrator.starts["web"], shop.orchestrator.fewest["web"]) == (2, 2)
@@ -70,7 +70,7 @@ def test_nodes_that_go_together_do_not_get_each_others_tasks() -> None:
 )
 def test_what_is_no_request_of_this_machine_drains_nothing(text: str) -> None:
     shop = Shop()
-    shop["worker21"].host.consul.transact(Op("set", KEYS.drain("worker21"), text))
+    shop["worker21"].host.consul.transact(Op("set", KEYS.drain_request("worker21"), text))
     shop.rounds(2)
     assert_untouched(shop, "worker21")
 
@@ -79,7 +79,11 @@ def make_old(shop: Shop, name: str) -> None:
     """Register a server as one of release 0.1.0 does."""
     consul = shop[name].host.consul
     service = consul.services()[service_id(NODE_SERVICE)]
-    meta = {key: value for key, value in service.meta.items() if key not in drain_records.ABLE}
+    meta = {
+        key: value
+        for key, value in service.meta.items()
+        if key not in drain_records.DRAIN_SUPPORT_META
+    }
     consul.register(replace(service, meta=meta))
     consul.update_ttl_check(service.id, "passing", "")
 
@@ -91,7 +95,7 @@ def test_among_servers_of_an_earlier_release_the_new_one_drains() -> None:
     shop.old = {"server11", "server12"}
     assert shop.drain("worker21").state == "done"
     make_old(shop, "server13")
-    assert not shop.drainer("worker21").has_able_server()
+    assert not shop.drainer("worker21").is_drain_supported()
 
 
 def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
@@ -108,9 +112,9 @@ def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
 
 def go_down(shop: Shop, name: str, why: str) -> None:
     drainer = shop.drainer(name)
-    request = drain_client.announce(drainer, why)
+    request = drain_client.request_shutdown_drain(drainer, why)
     if request is not None:
-        assert drainer.follow(request, lambda _: None).state == "done"
+        assert drainer.wait_for_drain(request, lambda _: None).state == "done"
     shop[name].lose_power()
 
 
@@ -152,7 +156,7 @@ def test_the_only_usable_node_is_not_drained_for_a_reboot() -> None:
     shop = Shop()
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     for name in shop.nodes.keys() - {"worker21"}:
-        shop["server11"].engine.swarm_change(shop.nodes[name].id, availability="drain")
+        shop["server11"].engine.swarm_update_node(shop.nodes[name].id, availability="drain")
     go_down(shop, "worker21", "reboot")
     assert (shop.nodes["worker21"].availability, shop.task_nodes("web")) == ("active", ["worker21"])
     assert not shop.orchestrator.updates
@@ -178,7 +182,7 @@ def test_a_machine_that_is_down_has_its_availability_back() -> None:
 def test_a_drain_that_the_owner_asked_for_survives_a_reboot() -> None:
     shop = Shop()
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
-    shop.drainer("worker21").ask(drain_records.ASKED, 300, is_forced=False)
+    shop.drainer("worker21").request_drain(drain_records.MANUAL, 300, is_forced=False)
     go_down(shop, "worker21", "reboot")
     shop.rounds(3)
     shop["worker21"].boot()
@@ -192,17 +196,19 @@ def test_a_machine_goes_down_at_once(state: str) -> None:
     if state == "paused":
         shop.create("web", "worker21", UpdateConfig=START_FIRST)
         shop["worker21"].files.write(paths.PAUSED, "", None)
-    assert drain_client.announce(shop.drainer("worker21"), "shutdown") is None
-    assert KEYS.drain("worker21") not in shop.world.kv
+    assert drain_client.request_shutdown_drain(shop.drainer("worker21"), "shutdown") is None
+    assert KEYS.drain_request("worker21") not in shop.world.kv
 
 
 def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
     shop = Shop()
-    drainer = drain_client.Drainer(shop["worker21"].spec, shop["worker21"].host, "worker21")
+    drainer = drain_client.DrainClient(shop["worker21"].spec, shop["worker21"].host, "worker21")
     began = shop["worker21"].clock.t
-    answer = drainer.follow(drainer.ask("shutdown", 60, is_forced=True), lambda _: None)
+    answer = drainer.wait_for_drain(
+        drainer.request_drain("shutdown", 60, is_forced=True), lambda _: None
+    )
     assert answer.state == "silent"
-    assert shop["worker21"].clock.t - began < drain_client.SILENCE_S + 1
+    assert shop["worker21"].clock.t - began < drain_client.NO_RESPONSE_TIMEOUT_S + 1
 
 
 @pytest.mark.parametrize(
@@ -221,7 +227,7 @@ def test_a_disposable_machine_is_removed_from_the_cluster(
     shop.configure(machine=machine)
     shop.round()
     if why:
-        drain_client.announce(shop.drainer("worker21"), why)
+        drain_client.request_shutdown_drain(shop.drainer("worker21"), why)
     shop["worker21"].lose_power()
     listed_s = 0
     while "worker21" in shop.nodes and listed_s < 300:
@@ -255,10 +261,10 @@ def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
     shutdown_drain = ShutdownDrain(machine.host, lambda: None)
     machine.systemd.executed.clear()
     for _ in range(3):
-        machine.systemd.units[AT_SHUTDOWN.unit] = Unit("loaded", "active")
-        shutdown_drain.follow(machine.spec, Cycle(()))
+        machine.systemd.units[SHUTDOWN_UNIT.unit] = Unit("loaded", "active")
+        shutdown_drain.after_round(machine.spec, Cycle(()))
     [command] = machine.systemd.executed
-    assert f"--unit={AT_SHUTDOWN.unit}" in command
+    assert f"--unit={SHUTDOWN_UNIT.unit}" in command
     assert "$" not in str(command), "a daemon-reload would double it"
 
 
@@ -268,15 +274,15 @@ def test_a_termination_notice_drains_the_node_until_it_is_withdrawn() -> None:
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     notices = map(TerminationNotice, ["", "terminate", "terminate", ""])
     shutdown_drain = ShutdownDrain(shop["worker21"].host, notices.__next__)
-    shutdown_drain.follow(shop["worker21"].spec, Cycle(()))
-    assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
-    shutdown_drain.follow(
+    shutdown_drain.after_round(shop["worker21"].spec, Cycle(()))
+    assert f"--unit={SHUTDOWN_UNIT.unit}" in shop["worker21"].systemd.executed.pop()
+    shutdown_drain.after_round(
         shop["worker21"].spec, Cycle(())
     )  # the unit is not there: somebody has stopped it
-    assert f"--unit={AT_SHUTDOWN.unit}" in shop["worker21"].systemd.executed.pop()
+    assert f"--unit={SHUTDOWN_UNIT.unit}" in shop["worker21"].systemd.executed.pop()
     availabilities = []
     for _ in range(4):
-        assert shutdown_drain.look()
+        assert shutdown_drain.poll_provider()
         shop.rounds(6)
         availabilities.append(shop.nodes["worker21"].availability)
     assert availabilities == ["active", "drain", "drain", "active"]
@@ -290,7 +296,7 @@ def test_a_node_leaves_when_its_tasks_run_elsewhere(is_failing: bool) -> None:
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     if is_failing:
         shop.orchestrator.failing.add("web")
-    step = leave_cluster.leave(without_quorum=False)
+    step = leave_cluster.leave_step(without_quorum=False)
     for _ in range(20):
         cycle = run_cycle(worker.spec, worker.host, [step], lambda _: None)
         if cycle.is_ready or cycle.is_blocked:
@@ -341,7 +347,7 @@ def test_a_service_that_cannot_be_spread_is_tried_once_at_most(key: str, updates
     shop.configure(balance=True)
     only_there = template(Placement={"Constraints": [f"{key} == {shop.nodes['worker21'].id}"]})
     shop.create("web", *["worker21"] * 3, TaskTemplate=only_there, UpdateConfig=START_FIRST)
-    shop.rounds(18, seconds=rebalance.SETTLE_S)
+    shop.rounds(18, seconds=rebalance.NODE_CHANGE_DELAY_S)
     assert shop.orchestrator.updates["web"] == updates
     assert shop.orchestrator.fewest["web"] == 3
 
@@ -352,7 +358,7 @@ def test_a_service_whose_new_task_does_not_run_is_not_spread(fault: str) -> None
     shop.configure(balance=True)
     shop.create("web", *["worker21"] * 3, UpdateConfig=START_FIRST)
     getattr(shop.orchestrator, fault).add("web")
-    shop.rounds(18, seconds=rebalance.SETTLE_S)
+    shop.rounds(18, seconds=rebalance.NODE_CHANGE_DELAY_S)
     assert [task.id for task in shop.orchestrator.wanted("web")] == [0, 1, 2]
     assert shop.orchestrator.updates["web"] == 2
 
@@ -362,6 +368,6 @@ def test_nothing_is_spread_during_a_deployment() -> None:
     shop.configure(balance=True)
     shop.orchestrator.hanging.add("db")
     shop.update("db", {**shop.spec("db"), "TaskTemplate": template("db:3")})
-    shop.rounds(6, seconds=rebalance.SETTLE_S)
+    shop.rounds(6, seconds=rebalance.NODE_CHANGE_DELAY_S)
     assert shop.messages["drain"] == "tasks are spread after the deployment of db"
     assert set(shop.orchestrator.starts) == {"db"}

@@ -15,10 +15,10 @@ from nodeagent import paths
 from nodeagent.converge import cycle as converge_cycle
 from nodeagent.converge.cluster_changes import DeleteKeys
 from nodeagent.machine import consul_api
-from nodeagent.machine.adapters.consul_services import DEFINITION, services_by_node
+from nodeagent.machine.adapters.consul_services import CHECK_META_KEY, services_by_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service, SwarmNode
-from nodeagent.spec.worker_requests import Request
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.spec.worker_requests import TokenRequest
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import (
     FIELDS,
@@ -166,7 +166,7 @@ def test_a_thousand_keys_harm_nobody(name: str, caplog: pytest.LogCaptureFixture
     """Each holds a record that would be right under another key, or a request without an answer."""
     before = scene(name)
     world = before.ready.copy()
-    unanswered = Request(id="0" * 16, generation="old", sealed="")
+    unanswered = TokenRequest(id="0" * 16, generation="old", sealed="")
     texts = [unanswered.dump(), *(entry.value for entry in before.ready.kv.values())]
     for key in before.keys:
         folder = key.rpartition("/")[0]
@@ -185,7 +185,7 @@ def members_with(found: Callable[[FakeConsul], tuple[Member, ...]], garbled: Jso
     """Return a `members` for FakeConsul: one more answers as `GET /v1/agent/members` has it."""
 
     def members(consul: FakeConsul) -> tuple[Member, ...]:
-        return found(consul) + consul_api.members_in([garbled])
+        return found(consul) + consul_api.parse_members([garbled])
 
     return members
 
@@ -221,7 +221,7 @@ def test_no_service_in_the_catalogue_harms_others(
             return found
         entries = []
         for node, registered in found.items():
-            meta = dict.fromkeys([*registered.meta, DEFINITION, word], word)
+            meta = dict.fromkeys([*registered.meta, CHECK_META_KEY, word], word)
             own = {"ServiceName": service, "ServicePort": -1, "ServiceTags": [word]}
             own |= {"Node": node, "ServiceID": registered.id, "ServiceMeta": meta}
             entries += [own, {**own, "ServiceID": word}, {**own, "Node": word}]
@@ -253,7 +253,7 @@ def test_a_workers_keys_can_be_deleted_whatever_their_names() -> None:
     """Else the server that is to remove it would do nothing else any more."""
     world = scene("native").ready.copy()
     server = world.machines["server11"]
-    folder = Keys(server.spec.key_prefix).of_node(WORKER)
+    folder = KvKeys(server.spec.key_prefix).node_prefix(WORKER)
     long_name = "\x1b" * 20_000
     names = tuple(f"{folder}{number}{long_name}" for number in range(100))
     for name in names:

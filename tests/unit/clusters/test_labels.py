@@ -8,8 +8,8 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import SpecError
 from nodeagent.machine.model import Op
 from nodeagent.spec import metadata, spec
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.swarm.node_labels import GIVEN_LABEL
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.swarm.node_labels import MANAGED_LABELS_LABEL
 from tests.unit.clusters.shop import STEPS, Shop
 from tests.unit.fakes import make_spec
 
@@ -18,7 +18,9 @@ CLUSTER = "cluster: demo\nservers: 3\naddress: eth1\njoin: [10.10.0.11]\n"
 
 def labels_of(shop: Shop, name: str) -> dict[str, str]:
     shop.rounds(3)
-    return {key: value for key, value in shop.nodes[name].labels.items() if key != GIVEN_LABEL}
+    return {
+        key: value for key, value in shop.nodes[name].labels.items() if key != MANAGED_LABELS_LABEL
+    }
 
 
 def notice_of(shop: Shop, name: str) -> str:
@@ -43,7 +45,7 @@ def test_servers_decide_what_a_worker_may_call_itself(allowed: tuple[str, ...], 
 def test_labels_follow_the_spec_and_those_set_by_hand_stay() -> None:
     shop = Shop()
     by_hand = {"rack": "7", "zone": "mine"}
-    shop["server11"].engine.swarm_change(shop.nodes["worker21"].id, labels=by_hand)
+    shop["server11"].engine.swarm_update_node(shop.nodes["worker21"].id, labels=by_hand)
     shop.configure(worker_labels=("disk", "zone"))
     shop.configure("worker21", labels={"disk": "ssd", "zone": "a"})
     assert labels_of(shop, "worker21") == {**by_hand, "disk": "ssd"}
@@ -69,7 +71,7 @@ def test_a_label_stays_while_its_node_says_nothing_of_use(told: str | None) -> N
     shop.configure(labels={"disk": "ssd"}, worker_labels=("disk",))
     shop.rounds(2)
     before = shop.nodes["worker21"].labels
-    key = Keys("nodeagent/demo/").traits("worker21")
+    key = KvKeys("nodeagent/demo/").traits("worker21")
     server = shop["server11"]
     server.host.consul.transact(Op("delete", key) if told is None else Op("set", key, told))
     run_cycle(server.spec, server.host, STEPS, lambda _: None)

@@ -45,9 +45,11 @@ class DataDisk:
     def _swap(self) -> None:
         files = self.machine.files
         seen = {
-            path: text for path, text in files.texts.items() if self.mount.place in path.parents
+            path: text
+            for path, text in files.texts.items()
+            if self.mount.mount_point in path.parents
         }
-        files.remove_tree(self.mount.place)
+        files.remove_tree(self.mount.mount_point)
         files.texts |= self.hidden
         self.hidden = seen
 
@@ -56,19 +58,19 @@ class DataDisk:
         self.machine.lose_power()
         self._swap()
         missing = replace(self.mount, is_mounted=False)
-        self._show(*([missing] if missing.file else []))
+        self._show(*([missing] if missing.source_file else []))
         self.machine.boot()
 
     def is_mounted_again(self) -> None:
         self._swap()
         self.machine.clock.t += 1
-        self._show(replace(self.mount, since_s=self.machine.clock.t))
+        self._show(replace(self.mount, mounted_at_s=self.machine.clock.t))
 
 
 def labelled_cluster() -> World:
     world = ready_cluster()
     engine = world.machines["server11"].engine
-    engine.swarm_change(world.machines["worker21"].engine.node_id, labels=LABELS)
+    engine.swarm_update_node(world.machines["worker21"].engine.node_id, labels=LABELS)
     return world
 
 
@@ -122,7 +124,7 @@ def test_a_classic_node_without_its_disk_takes_no_containers(
     for _ in range(3):
         message = cycle(machine).message
     assert "the disk with this node's data is not mounted" in message
-    assert not machine.system_engine.has_running(membership.JOIN)
+    assert not machine.system_engine.has_running(membership.JOIN_CONTAINER)
 
     disk.is_mounted_again()
     converge_classic(world)
@@ -184,7 +186,7 @@ def test_a_new_machine_waits_for_the_disk_that_systemd_waits_for() -> None:
     """`blocked` would end a bootstrap; the disk of a cloud comes a minute late."""
     world = cluster()
     worker = world.machines["worker21"]
-    late = Mount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False, is_awaited=True)
+    late = Mount(ENGINE_DATA, "/dev/sdb", FSTAB, is_mounted=False, is_pending=True)
     worker.systemd.disks = (late,)
     for _ in range(3):
         messages = [cycle(machine).message for machine in world.machines.values()]
@@ -193,7 +195,7 @@ def test_a_new_machine_waits_for_the_disk_that_systemd_waits_for() -> None:
         "belongs"
     )
     worker.clock.t += 1
-    worker.systemd.disks = (Mount(ENGINE_DATA, "/dev/sdb", FSTAB, since_s=worker.clock.t),)
+    worker.systemd.disks = (Mount(ENGINE_DATA, "/dev/sdb", FSTAB, mounted_at_s=worker.clock.t),)
     restarts = worker.systemd.restarts
     converge(world)
     assert worker.systemd.restarts > restarts, "the Engine has started before its disk was there"
@@ -270,12 +272,12 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     worker = world.machines["worker21"]
     worker.systemd.units[data_disks.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
-    late = Mount(data_disks.CONTAINERD_ROOT, "UUID=1234", FSTAB, since_s=worker.clock.t + 1)
+    late = Mount(data_disks.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1)
     worker.systemd.disks = (late,)
-    assert data_disks.observe(worker.host).late == {}
+    assert data_disks.observe(worker.host).late_mounts == {}
 
-    worker.systemd.disks = (replace(late, place=Path("/var/lib")),)
+    worker.systemd.disks = (replace(late, mount_point=Path("/var/lib")),)
     state = data_disks.observe(worker.host)
-    first_unit, *_, last_unit = state.late
+    first_unit, *_, last_unit = state.late_mounts
     assert (first_unit, last_unit) == (data_disks.CONTAINERD_UNIT, paths.ENGINE_UNIT)
     assert state.containers == ["db"]

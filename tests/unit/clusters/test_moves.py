@@ -15,14 +15,14 @@ from nodeagent.features.drain import workloads
 from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm_services import SwarmService, endpoint_of
+from nodeagent.machine.swarm_services import SwarmService, endpoint_settings
 from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 from tests.unit.variants import full
 
-KEYS = Keys("nodeagent/demo/")
+KEYS = KvKeys("nodeagent/demo/")
 ROLLS_BACK = {**START_FIRST, "FailureAction": "rollback"}
 
 
@@ -58,9 +58,9 @@ def move(shop: Shop) -> None:
     shop.undrain(node)
 
 
-def begin_drain(shop: Shop, *, is_forced: bool = False) -> drain_records.Request:
+def begin_drain(shop: Shop, *, is_forced: bool = False) -> drain_records.DrainRequest:
     updates = shop.orchestrator.updates["web"]
-    request = shop.drainer("worker21").ask(drain_records.ASKED, 300, is_forced=is_forced)
+    request = shop.drainer("worker21").request_drain(drain_records.MANUAL, 300, is_forced=is_forced)
     shop.until(lambda: shop.orchestrator.updates["web"] > updates)
     return request
 
@@ -72,7 +72,7 @@ def ports(number: int, mode: str = "ingress") -> dict[str, Any]:
 
 def has_its_ports(shop: Shop) -> bool:
     endpoints = [task.endpoint for task in shop.orchestrator.wanted("web")]
-    return endpoints == [endpoint_of(shop.spec("web"))]
+    return endpoints == [endpoint_settings(shop.spec("web"))]
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_a_new_task_that_runs_at_the_second_try_replaces_the_old_one() -> None:
     shop.orchestrator.failing.clear()
     for _ in range(2):
         shop.orchestrator.tick(nodes)
-    assert shop.drainer("worker21").follow(request, lambda _: None).state == "done"
+    assert shop.drainer("worker21").wait_for_drain(request, lambda _: None).state == "done"
     shop.rounds(3)
     assert (len(shop.orchestrator.wanted("web")), shop.orchestrator.fewest["web"]) == (1, 1)
 
@@ -238,8 +238,8 @@ def test_constraints_that_exclude_a_node(constraint: str, may_run: bool) -> None
 def test_a_service_with_a_task_that_finds_no_node_is_not_updated() -> None:
     shop = shop_with_web("worker21", "worker22")
     for name in ("server11", "server12", "server13", "worker21"):
-        shop["server11"].engine.swarm_change(shop.nodes[name].id, availability="pause")
-    shop["server11"].engine.swarm_change(shop.nodes["worker22"].id, availability="drain")
+        shop["server11"].engine.swarm_update_node(shop.nodes[name].id, availability="pause")
+    shop["server11"].engine.swarm_update_node(shop.nodes["worker22"].id, availability="drain")
     shop.rounds(3)
     assert shop.drain("worker21").message.endswith("no other node suits it")
     assert not shop.orchestrator.updates
@@ -295,7 +295,7 @@ def test_what_the_owner_changes_during_a_move_stays_and_the_drain_waits_for_the_
     shop.rounds(4)
     assert shop.messages["drain"] == "waiting for the new tasks of web"
     shop.orchestrator.hanging.clear()
-    assert shop.drainer("worker21").follow(request, lambda _: None).state == "done"
+    assert shop.drainer("worker21").wait_for_drain(request, lambda _: None).state == "done"
     assert (shop.written("web"), len(shop.task_nodes("web"))) == (labelled, 1)
     assert roll_back(shop) == before
 
@@ -310,9 +310,9 @@ def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> Non
         recorded = workloads.collect(
             services, (), KEYS, shop["server11"].host.consul.get(KEYS.moves)
         )
-        assert image_ref_hashes.of_name("web:2") in image_ref_hashes.of_services(recorded), (
-            "its image is kept"
-        )
+        assert image_ref_hashes.hash_reference("web:2") in image_ref_hashes.hash_service_images(
+            recorded
+        ), "its image is kept"
         assert roll_back(shop) == second
         assert roll_back(shop) == third, "as Docker's own, a second one undoes the first"
         assert not [key for key in shop.world.kv if key.startswith(KEYS.moves)]
@@ -356,7 +356,7 @@ def test_an_update_that_the_swarm_refuses_is_tried_once_and_holds_no_drain_up() 
 def test_tasks_are_not_listed_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     shop = shop_with_web()
     move(shop)
-    shop.round(drain_records.LONGEST_MOVE_S)
+    shop.round(drain_records.MAX_MOVE_TIMEOUT_S)
     monkeypatch.delattr(type(shop["server11"].engine), "swarm_service_tasks")
     shop.round()
     assert shop.messages["drain"] == "nothing is moved from here"

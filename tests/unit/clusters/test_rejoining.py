@@ -32,7 +32,7 @@ def ready_world_and_swarm() -> tuple[World, Swarm]:
 def label_and_drain(world: World, name: str) -> None:
     """Do `docker node update --label-add tier=db --availability drain NAME`."""
     engine = world.machines["server11"].engine
-    engine.swarm_change(world.machines[name].engine.node_id, labels=DB, availability="drain")
+    engine.swarm_update_node(world.machines[name].engine.node_id, labels=DB, availability="drain")
 
 
 def labels_and_is_drained(swarm: Swarm, name: str) -> tuple[dict[str, str], bool]:
@@ -136,7 +136,7 @@ def with_an_older_data_root(worker: Machine) -> None:
 
 def removed_by_hand(worker: Machine) -> None:
     """Do `docker node rm --force worker21` on a server; the worker's Engine is not told."""
-    worker.world.machines["server11"].engine.swarm_remove(worker.engine.node_id)
+    worker.world.machines["server11"].engine.swarm_remove_node(worker.engine.node_id)
 
 
 @pytest.mark.parametrize("remove", [with_an_older_data_root, removed_by_hand])
@@ -192,5 +192,5 @@ def test_a_worker_cannot_write_what_labels_it_gets() -> None:
     world, _ = ready_world_and_swarm()
     worker = world.machines["worker21"]
     rules = worker.consul.rules_of(worker.consul.token_in_file("token"))
-    key = saved_labels.key(worker.spec, worker.name)
+    key = saved_labels.labels_key(worker.spec, worker.name)
     assert not is_allowed(rules, f"key:{key}", "write")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.main_loop import LONGEST_S, Loop
+from nodeagent.agent.main_loop import MAX_RETRY_S, Loop
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change
@@ -142,7 +142,7 @@ def start_agent(tmp_path: Path) -> StartAgent:
 def short_round(loop: Loop) -> Cycle:
     """Run one round, and wait for so short a time that the next one may leave questions out."""
     result = loop.run(until=lambda _: True)
-    loop.host.clock.wait(LONGEST_S / 4)
+    loop.host.clock.wait(MAX_RETRY_S / 4)
     return result
 
 

@@ -28,7 +28,7 @@ from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.provision import install
 from nodeagent.spec import secrets
-from tests.unit.agent.test_status import READY, STORIES, assert_fits
+from tests.unit.agent.test_status import READY, SCENARIOS, assert_fits
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
 
@@ -57,7 +57,7 @@ Out = pytest.CaptureFixture[str]
 @pytest.fixture
 def run_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     monkeypatch.setattr(paths, "STATUS", tmp_path / "status.json")
-    monkeypatch.setattr(paths, "ALIVE", tmp_path / "alive")
+    monkeypatch.setattr(paths, "AGENT_LOCK", tmp_path / "alive")
     return tmp_path
 
 
@@ -66,12 +66,12 @@ def write_status(results: list[StepResult]) -> None:
     names = [step.name for step in STEPS]
     status = StatusFile(files, FakeClock(), 1, "server11", names, {"security": "off"})
     for result in results:
-        status.update(result)
-    status.settle(Cycle(tuple(results)))
+        status.update_step(result)
+    status.update_node(Cycle(tuple(results)))
 
 
 def alive() -> Any:
-    return LocalFiles().try_lock(paths.ALIVE)
+    return LocalFiles().try_lock(paths.AGENT_LOCK)
 
 
 def shown(capfd: Out, *argv: str) -> str:
@@ -268,7 +268,7 @@ def test_run_notifies_systemd_that_the_spec_is_wrong(machine: Machine, spec: Pat
 
 
 def test_a_second_concurrent_run_is_refused(machine: Machine, spec: Path, capfd: Out) -> None:
-    machine.files.held.add(paths.ALIVE)
+    machine.files.held.add(paths.AGENT_LOCK)
     assert main(["run", "--spec", str(spec)]) == Exit.WAITING
     assert "could not run alongside another nodeagent" in capfd.readouterr().err
 
@@ -354,7 +354,7 @@ def test_reset_refuses_with_a_message(machine: Machine, capfd: Out) -> None:
     machine.files.write(paths.SECRETS, '{"cluster_key": "…"}', 0o600)
     assert main(["reset", "--force"]) == Exit.BLOCKED
     assert "nodeagent reset --force --drop-secrets" in capfd.readouterr().err
-    with machine.files.try_lock(paths.ALIVE):
+    with machine.files.try_lock(paths.AGENT_LOCK):
         assert main(["reset", "--force", "--drop-secrets"]) == Exit.BLOCKED
     assert "the agent is running" in capfd.readouterr().err
     assert machine.files.exists(paths.IDENTITY)
@@ -380,7 +380,7 @@ def test_plan_that_could_not_observe_is_6(
 )  # fmt: skip
 @pytest.mark.usefixtures("run_directory")
 def test_status_of_a_running_agent(scenario: str, code: Exit, capfd: Out) -> None:
-    write_status(STORIES[scenario])
+    write_status(SCENARIOS[scenario])
     with alive():
         assert main(["status"]) == code
         assert capfd.readouterr().out.startswith(f"server11: {scenario}")
@@ -391,12 +391,12 @@ def test_status_of_a_running_agent(scenario: str, code: Exit, capfd: Out) -> Non
 @pytest.mark.usefixtures("run_directory")
 def test_a_fix_is_one_line_in_a_pipe(capfd: Out) -> None:
     """It is a command, which somebody copies or a script looks for."""
-    write_status(STORIES["blocked"])
+    write_status(SCENARIOS["blocked"])
     with alive():
         main(["status"])
     fixes = [line for line in capfd.readouterr().out.splitlines() if " fix: " in line]
     assert [fix.strip() for fix in fixes] == [
-        f"fix: {step.fix}" for step in STORIES["blocked"] if step.fix
+        f"fix: {step.fix}" for step in SCENARIOS["blocked"] if step.fix
     ]
 
 
@@ -429,7 +429,7 @@ def test_status_before_the_first_run(capfd: Out) -> None:
 
 @pytest.mark.usefixtures("run_directory")
 def test_status_wait_gives_up_and_says_what_it_waited_for(capfd: Out) -> None:
-    write_status(STORIES["waiting"])
+    write_status(SCENARIOS["waiting"])
     with alive():
         assert main(["status", "--wait", "--timeout", "0.15"]) == Exit.WAITING
     printed = capfd.readouterr()
@@ -442,7 +442,7 @@ def test_status_wait_gives_up_and_says_what_it_waited_for(capfd: Out) -> None:
 def test_status_wait_returns_when_ready(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     from nodeagent.machine.adapters.clock import SystemClock
 
-    write_status(STORIES["waiting"])
+    write_status(SCENARIOS["waiting"])
 
     def wait(_self: SystemClock, _timeout_s: float) -> bool:
         write_status(READY)
@@ -460,7 +460,7 @@ def test_status_watch_as_json_is_a_line_for_each_change(
 ) -> None:
     from nodeagent.machine.adapters.clock import SystemClock
 
-    calls = iter([STORIES["waiting"], READY])
+    calls = iter([SCENARIOS["waiting"], READY])
 
     def wait(_self: SystemClock, _timeout_s: float) -> bool:
         results = next(calls, None)
@@ -703,7 +703,7 @@ def test_what_the_agent_makes_of_a_diagnosis(
         return answer
 
     monkeypatch.setattr("nodeagent.machine.adapters.subprocesses.run", run)
-    assert diagnose_command.cause_of_trouble() == cause
+    assert diagnose_command.diagnose_for_agent() == cause
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from nodeagent.diagnose import bundle
 from nodeagent.diagnose.findings import Facts
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters.probes import LocalProbes
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.operations import cluster_status, service_list
 from tests.unit.diagnose.test_diagnose import healthy
 from tests.unit.operations.test_cluster_status import agent
@@ -60,7 +60,7 @@ def test_an_untrusted_bundle(options: list[str], tmp_path: Path, capfd: Out) -> 
 def test_what_a_worker_writes_into_consul(
     argv: list[str], monkeypatch: pytest.MonkeyPatch, capfd: Out
 ) -> None:
-    def get(_probes: LocalProbes, url: str, **_: object) -> Answer:
+    def get(_probes: LocalProbes, url: str, **_: object) -> HttpResponse:
         hostile = spoiled(agent("worker1", "ready"))
         answers: dict[str, Any] = {
             cluster_status.MEMBERS_URL: [{"Node": f"worker1{BAD}", "Status": "passing"}],
@@ -71,8 +71,8 @@ def test_what_a_worker_writes_into_consul(
         if "/health/service/web" in url:
             hostile["Service"].update(Service=f"web{BAD}", Address="", Port=80)
             hostile["Checks"] = []
-            return Answer(200, {}, [hostile])
-        return Answer(200, {}, answers.get(url, []))
+            return HttpResponse(200, {}, [hostile])
+        return HttpResponse(200, {}, answers.get(url, []))
 
     monkeypatch.setattr(LocalProbes, "get", get)
     main(argv)

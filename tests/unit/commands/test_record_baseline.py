@@ -18,7 +18,9 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
     is_release: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "module.py").write_text("")
-    program = install.Program(sys.executable, tmp_path, tmp_path, is_self_contained=is_release)
+    program = install.ProgramLocation(
+        sys.executable, tmp_path, tmp_path, is_self_contained=is_release
+    )
     monkeypatch.setattr(install, "running_program", lambda: program)
     monkeypatch.setattr(record_baseline, "need_root", lambda _verb: None)
     monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)

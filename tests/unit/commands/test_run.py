@@ -18,7 +18,7 @@ def test_it_begins_once_the_node_gets_no_further(
 ) -> None:
     monkeypatch.setattr(run, "HEAD_START_S", 2 * LONG_S)
     begun = threading.Event()
-    until = run._once_ready(begun.set)
+    until = run._start_when_ready(begun.set)
     assert not until(Cycle((StepResult("quorum", "waiting", "a leader"),)))
     assert not begun.wait(0.1)
     assert not until(Cycle((StepResult("quorum", state, ""),))), "the agent never ends"
@@ -28,5 +28,5 @@ def test_it_begins_once_the_node_gets_no_further(
 def test_it_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "HEAD_START_S", 0.01)
     begun = threading.Event()
-    run._once_ready(begun.set)
+    run._start_when_ready(begun.set)
     assert begun.wait(LONG_S)

@@ -11,7 +11,7 @@ import pytest
 from nodeagent import cli
 from nodeagent.operations.provision import cloud_config
 from nodeagent.spec import spec
-from tests.unit.features.backups.test_backup_file import KEPT, kept
+from tests.unit.features.backups.test_backup_file import SAMPLE_BACKUPS, sample_backup
 
 GOOD = "cluster: demo\nservers: 3\naddress: 10.10.0.0/16\njoin: [10.10.0.11]\n"
 
@@ -72,7 +72,7 @@ def test_user_data_for_both_roles_takes_one_call(
 
 
 def consul_image_in(user_data: str) -> str:
-    return spec.parse(cloud_config.files_of(user_data)[0].text, "", spec.Spec).consul.image
+    return spec.parse(cloud_config.parse_files(user_data)[0].text, "", spec.Spec).consul.image
 
 
 @pytest.mark.parametrize(
@@ -126,12 +126,17 @@ def test_a_restore_gets_the_consul_that_wrote_the_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    saved = kept().manifest
+    saved = sample_backup().manifest
     assert saved.consul == "1.8.7"
-    shutil.copy(KEPT / "secrets.json", "secrets.json")
+    shutil.copy(SAMPLE_BACKUPS / "secrets.json", "secrets.json")
     Path("secrets.json").chmod(0o600)
     Path("cluster.yaml").write_text(GOOD.replace("demo", saved.cluster))
-    assert cli.main(["user-data", "cluster.yaml", "--restore", str(KEPT / "format-1.backup")]) == 0
+    assert (
+        cli.main(
+            ["user-data", "cluster.yaml", "--restore", str(SAMPLE_BACKUPS / "format-1.backup")]
+        )
+        == 0
+    )
     assert consul_image_in(Path("server.yaml").read_text()) == "hashicorp/consul:1.8"
 
 

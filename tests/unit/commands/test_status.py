@@ -25,10 +25,14 @@ from nodeagent.cli import main
 from nodeagent.errors import Exit
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.adapters.probes import LocalProbes
-from nodeagent.machine.adapters.terminal import ENTER, HOME, LEAVE
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.adapters.terminal import (
+    CURSOR_HOME,
+    ENTER_ALTERNATE_SCREEN,
+    LEAVE_ALTERNATE_SCREEN,
+)
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.operations import cluster_status
-from tests.unit.agent.test_status import READY, STORIES
+from tests.unit.agent.test_status import READY, SCENARIOS
 from tests.unit.commands.test_cli import Out, alive, run_directory, write_status
 from tests.unit.fakes import FakeClock
 from tests.unit.operations.test_cluster_status import SCENARIOS as CLUSTERS
@@ -53,7 +57,7 @@ class Terminal:
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
         self.theirs, self.before = theirs, termios.tcgetattr(theirs)
         self.drawn = ""
-        command = [sys.executable, "-c", WATCH, str(paths.STATUS), str(paths.ALIVE)]
+        command = [sys.executable, "-c", WATCH, str(paths.STATUS), str(paths.AGENT_LOCK)]
         self.process = subprocess.Popen(
             command, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True
         )
@@ -67,7 +71,7 @@ class Terminal:
 @pytest.fixture
 def terminal(run_directory: Path) -> Iterator[Terminal]:
     assert run_directory
-    write_status(STORIES["waiting"])
+    write_status(SCENARIOS["waiting"])
     with alive():
         watched = Terminal()
         yield watched
@@ -87,9 +91,9 @@ def test_a_terminal_shows_every_change_and_is_given_back(
     else:
         terminal.process.send_signal(signal.SIGINT)
     assert terminal.process.wait() == code
-    terminal.read(lambda drawn: drawn.endswith(LEAVE))
-    assert terminal.drawn.startswith(ENTER)
-    frames = terminal.drawn.removesuffix(LEAVE).split(HOME)
+    terminal.read(lambda drawn: drawn.endswith(LEAVE_ALTERNATE_SCREEN))
+    assert terminal.drawn.startswith(ENTER_ALTERNATE_SCREEN)
+    frames = terminal.drawn.removesuffix(LEAVE_ALTERNATE_SCREEN).split(CURSOR_HOME)
     assert all(first != then for first, then in itertools.pairwise(frames)), "nothing has changed"
     lines = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", "".join(frames)).split("\r\n")
     assert max(map(len, lines)) <= 80
@@ -109,7 +113,7 @@ def test_what_others_have_written_does_not_draw(terminal: Terminal) -> None:
 def test_the_whole_cluster(
     scenario: str, code: Exit, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def get(_self: LocalProbes, url: str, timeout_s: float) -> Answer:
+    def get(_self: LocalProbes, url: str, timeout_s: float) -> HttpResponse:
         return CLUSTERS[scenario].get(url, timeout_s=timeout_s)
 
     monkeypatch.setattr(LocalProbes, "get", get)

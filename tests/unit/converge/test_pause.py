@@ -42,7 +42,7 @@ def rounds(machine: Machine, path: Path, count: int = 1) -> StatusFile:
 
 
 def shown(machine: Machine) -> str:
-    machine.files.held.add(paths.ALIVE)
+    machine.files.held.add(paths.AGENT_LOCK)
     machine.files.texts[Path("/proc/1")] = ""
     written = status.read_status(machine.files)
     assert_fits(written, "status.schema.json")

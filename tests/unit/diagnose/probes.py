@@ -11,7 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Answer, Place, Space, Stage, Stat
+from nodeagent.machine.probe_protocol import (
+    COMMAND_TIMEOUT_S,
+    HttpResponse,
+    NetworkSetup,
+    Space,
+    Stat,
+    WriteTarget,
+)
 
 _NOW = 1.7e9  # in seconds since 1970
 
@@ -32,22 +39,24 @@ class FakeProbes:
     stats: dict[str, Stat] = field(default_factory=dict)  # by default they follow from `files`
     file_systems: dict[str, Space] = field(default_factory=dict)
     commands: dict[tuple[str, ...], str] = field(default_factory=dict)  # outputs, by first words
-    answers: dict[str, Answer | str] = field(default_factory=dict)  # by URL; a str is an error
+    answers: dict[str, HttpResponse | str] = field(
+        default_factory=dict
+    )  # by URL; a str is an error
     connections: dict[tuple[str, int], str] = field(default_factory=dict)  # to (address, port)
     served_certificates: dict[tuple[str, int], str] = field(default_factory=dict)
     dns_answers: dict[tuple[str, str], str] = field(default_factory=dict)  # by (name, record kind)
     parsed_certificates: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by PEM
-    troubled_databases: dict[str, str] = field(default_factory=dict)  # by path
+    boltdb_errors: dict[str, str] = field(default_factory=dict)  # by path
     key_pairs: dict[str, dict[str, bool]] = field(default_factory=dict)  # by PEM
     times: dict[str, Any] = field(default_factory=_times)
     network_interfaces: dict[str, dict[str, Any]] = field(default_factory=dict)
     listening_ports: list[dict[str, Any]] = field(default_factory=list)
     resolved: dict[str, str] = field(default_factory=dict)  # by name; what is wrong, or ""
     unwritable: dict[str, str] = field(default_factory=dict)  # why, by the path
-    closed_ways: dict[int, str] = field(default_factory=dict)  # why, by the published port
+    path_errors: dict[int, str] = field(default_factory=dict)  # why, by the published port
     machine_name: str = "server1"
     runs_as_root: bool = True
-    patience: float = 1.0
+    timeout_factor: float = 1.0
 
     def read(self, path: str, max_bytes: int = 262_144) -> str | None:
         text = self.files.get(path)
@@ -57,8 +66,8 @@ class FakeProbes:
         text = self.files.get(path)
         return None if text is None else text[-max_bytes:]
 
-    def database_trouble(self, path: str) -> str:
-        return self.troubled_databases.get(path, "")
+    def boltdb_error(self, path: str) -> str:
+        return self.boltdb_errors.get(path, "")
 
     def glob(self, pattern: str) -> tuple[str, ...]:
         paths = {*self.files, *self.stats}
@@ -85,7 +94,7 @@ class FakeProbes:
 
     def get(
         self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
-    ) -> Answer:
+    ) -> HttpResponse:
         answer = self.answers.get(url, "refused")
         if isinstance(answer, str):
             raise HostError("ask", url, answer)
@@ -99,22 +108,24 @@ class FakeProbes:
             raise HostError("ask for a certificate", f"{address}:{port}", "refused")
         return self.served_certificates[address, port]
 
-    def ask_dns(self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4) -> str:
+    def query_dns(
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+    ) -> str:
         return self.dns_answers.get((name, kind), "NXDOMAIN")
 
     def resolve(self, name: str) -> str:
         return self.resolved.get(name, "Name or service not known")
 
-    def write(self, targets: Sequence[Place], timeout_s: float = 3.0) -> list[str]:
+    def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:
         return [self.unwritable.get(target.path, "") for target in targets]
 
-    def rehearse(self, setup: Stage) -> list[str]:
-        return [self.closed_ways.get(path.port, "") for path in setup.ways]
+    def probe_paths(self, setup: NetworkSetup) -> list[str]:
+        return [self.path_errors.get(path.port, "") for path in setup.paths]
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         return self.parsed_certificates[pem]
 
-    def pairs(self, pem: str, authorities: str) -> dict[str, bool]:
+    def verify_certificate(self, pem: str, authorities: str) -> dict[str, bool]:
         return self.key_pairs.get(pem, {"has_key": True, "is_signed": True})
 
     def clock(self) -> dict[str, Any]:

@@ -38,7 +38,7 @@ def test_whatever_looks_like_a_secret_is_taken_out(text: str) -> None:
     said = scrub.text(f"before {text} after")
     assert not any(each in said for each in BARE)
     assert said.startswith("before ")
-    assert scrub.taken
+    assert scrub.counts
 
 
 @pytest.mark.parametrize(

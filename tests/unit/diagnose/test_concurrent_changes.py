@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.concurrent_changes import MAX_ATTEMPTS, steady_look
+from nodeagent.diagnose.concurrent_changes import MAX_ATTEMPTS, diagnose_until_stable
 from tests.unit.simulation.files import FakeFiles
 
 WRITING = ("changing", "write consul.json")
@@ -49,5 +49,5 @@ def test_attempts(attempts: list[tuple[str, tuple[str, str]]], expected: str) ->
         return None, SimpleNamespace(outcome=outcome)
 
     write_status(*WRITING)
-    assert steady_look(diagnose, files)[1].outcome == expected
+    assert diagnose_until_stable(diagnose, files)[1].outcome == expected
     assert left == []

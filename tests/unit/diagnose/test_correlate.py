@@ -113,8 +113,8 @@ def test_a_change_that_only_can_have_ended_a_daemon_is_reported_and_not_reverted
 
 def test_all_that_a_finding_names_is_reverted_and_files_first() -> None:
     gone = Difference("mount", "/srv", Item("/dev/b ext4 rw"), None)
-    before = Item("644 0:0 0a", more="/dev/a / ext4\n/dev/b /srv ext4\n")
-    fstab = Difference("file", "/etc/fstab", before, Item("644 0:0 0b", more="/dev/a / ext4\n"))
+    before = Item("644 0:0 0a", detail="/dev/a / ext4\n/dev/b /srv ext4\n")
+    fstab = Difference("file", "/etc/fstab", before, Item("644 0:0 0b", detail="/dev/a / ext4\n"))
     fix = first({"try.disks": failed("mount /srv", "none")} | changed(gone, fstab)).fix
     assert fix[0].endswith("--revert /etc/fstab")
     assert fix[1] == "mountpoint -q /srv || mount /srv"

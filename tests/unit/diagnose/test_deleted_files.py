@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.host import DELETED, DeletedFile
+from nodeagent.diagnose.facts.host import DELETED_FILES, DeletedFile
 from nodeagent.machine.adapters.probes import LocalProbes
 from nodeagent.machine.probe_protocol import Space
 from tests.unit.diagnose.cases import Case
@@ -36,7 +36,7 @@ class FullMachine(LocalProbes):
 def seen(path: Path) -> list[DeletedFile]:
     context = Context(FullMachine())
     vars(context)["_units"] = {}  # the systemd of this machine is not asked
-    return [file for file in DELETED.read(context) if file["path"] == str(path)]
+    return [file for file in DELETED_FILES.read(context) if file["path"] == str(path)]
 
 
 def follow_advice(file: DeletedFile) -> None:
@@ -84,4 +84,4 @@ def test_nothing_is_searched_for_while_there_is_space() -> None:
         def glob(self, pattern: str) -> tuple[str, ...]:
             raise AssertionError(pattern)
 
-    assert DELETED.read(Context(Unsearched(file_systems={"/": Space(9, 9, 9, 9)}))) == []
+    assert DELETED_FILES.read(Context(Unsearched(file_systems={"/": Space(9, 9, 9, 9)}))) == []

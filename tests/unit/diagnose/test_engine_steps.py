@@ -13,13 +13,13 @@ from nodeagent import paths
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.findings import Verdict
-from nodeagent.machine.model import Word
+from nodeagent.machine.model import CommandWord
 from nodeagent.steps.classic import engine_port
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import options, plus
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import Machine
-from tests.unit.steps.classic.test_engine_port import STEPS, settled, signed
+from tests.unit.steps.classic.test_engine_port import STEPS, converged, signed
 
 
 def verdict_of(machine: Machine, **changes: Any) -> Verdict:
@@ -57,7 +57,7 @@ def edit_options(machine: Machine, more: dict[str, Any]) -> None:
     ids=lambda value: Path(value).name,
 )
 def test_a_file_of_the_port_is_named(role: str, is_gone: bool, path: Path, check: str) -> None:
-    machine = settled(role)
+    machine = converged(role)
     if is_gone:
         machine.files.remove(path)
     else:
@@ -66,22 +66,22 @@ def test_a_file_of_the_port_is_named(role: str, is_gone: bool, path: Path, check
 
 
 def test_a_closed_port_is_named() -> None:
-    machine = settled()
+    machine = converged()
     machine.host.systemd.stop(paths.ENGINE_PORT_UNIT)
     assert_named(verdict_of(machine), "eng.port", "the Engine runs without its port")
 
 
 def test_a_certificate_for_another_address_is_named() -> None:
-    machine = settled()
+    machine = converged()
     machine.files.write(paths.ENGINE_CERTIFICATE, signed(machine, address="10.10.0.99"), 0o600)
     assert_named(verdict_of(machine), "eng.port", "names another node")
 
 
 @pytest.mark.parametrize("flags", [(), ("-H", "unix:///run/docker.sock")], ids=["none", "other"])
 def test_an_engine_that_takes_no_sockets_from_systemd_is_named(flags: tuple[str, ...]) -> None:
-    machine = settled()
+    machine = converged()
     state = engine_port.observe(machine.spec, machine.host)
-    command = tuple(Word(text, "docker.service") for text in ("/usr/sbin/dockerd", *flags))
+    command = tuple(CommandWord(text, "docker.service") for text in ("/usr/sbin/dockerd", *flags))
     plan = engine_port.diff(
         machine.spec, replace(state, engine=replace(state.engine, command=command))
     )
@@ -96,13 +96,13 @@ def test_an_engine_that_takes_no_sockets_from_systemd_is_named(flags: tuple[str,
 
 
 def test_a_garbled_record_of_the_options_is_named() -> None:
-    machine = settled()
+    machine = converged()
     machine.files.write(paths.ENGINE_RECORD, "garbage", 0o600)
     assert_named(verdict_of(machine), "eng.cfg.agent", str(paths.ENGINE_RECORD))
 
 
 def test_tls_that_was_switched_off_is_named() -> None:
-    machine = settled()
+    machine = converged()
     edit_options(machine, {"tlsverify": False})
     assert_named(verdict_of(machine), "eng.cfg.agent", "tlsverify is false")
 
@@ -112,7 +112,7 @@ def test_tls_that_was_switched_off_is_named() -> None:
 )
 def test_a_log_driver_of_the_owners_is_no_fault_of_the_options(log_opts: dict[str, str]) -> None:
     """The Engine was restarted with it. Whether containers start with it is another matter."""
-    machine = settled()
+    machine = converged()
     owners = {"log-driver": "fluentd", "log-opts": log_opts}
     edit_options(machine, owners)
     running = options(log_driver="fluentd")

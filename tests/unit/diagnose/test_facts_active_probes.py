@@ -17,7 +17,7 @@ from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.facts import (
     Comparison,
     Context,
-    Source,
+    FactSource,
     active_probes,
     baseline_diff,
     collect,
@@ -195,7 +195,9 @@ def test_what_a_worker_knows_of_a_task_that_has_left_it(
     monkeypatch.setattr(workloads, "read_consul_key", lambda *_: record)
     context = Context(probes)
     context.__dict__["spec"] = make_spec()
-    assert [(lack["error"], lack["is_new"]) for lack in workloads.LACKS.read(context)] == lacks
+    assert [
+        (lack["error"], lack["is_new"]) for lack in workloads.MISSING_TASKS.read(context)
+    ] == lacks
 
 
 def test_a_worker_has_the_name_of_a_rejected_service_from_the_managers(
@@ -207,7 +209,7 @@ def test_a_worker_has_the_name_of_a_rejected_service_from_the_managers(
     monkeypatch.setattr(workloads, "read_consul_key", lambda *_: json.dumps([[], {"x4k1": "db"}]))
     context = Context(machine(commands={("journalctl",): line * 2}))
     context.__dict__["spec"] = make_spec()
-    assert [lack["service"] for lack in workloads.LACKS.read(context)] == ["db"]
+    assert [lack["service"] for lack in workloads.MISSING_TASKS.read(context)] == ["db"]
 
 
 @pytest.mark.parametrize("is_enough", [True, False])
@@ -222,7 +224,7 @@ def test_a_slow_source_is_waited_for_unless_enough_is_known(
             may_answer.set()
         return is_enough
 
-    slow = Source("slow", lambda _: may_answer.wait(), is_slow=True)
+    slow = FactSource("slow", lambda _: may_answer.wait(), is_slow=True)
     collected = collect([slow], Context(FakeProbes()), decide)
     may_answer.set()
     assert list(collected.unknown) == (["slow"] if is_enough else [])
@@ -243,5 +245,5 @@ def test_what_was_done_in_the_second_of_a_snapshot_is_part_of_it(
     monkeypatch.setattr(baseline_diff, "take_snapshot", lambda _view: snapshot)
     monkeypatch.setattr(capture_workloads, "maintenance", lambda _view: maintenance)
     earlier = [change["name"] for change in baseline_diff.CHANGES.read(context)["earlier"]]
-    are_new = [entry["is_new"] for entry in workloads.ASIDE.read(context)]
+    are_new = [entry["is_new"] for entry in workloads.OUT_OF_SERVICE.read(context)]
     assert (earlier, are_new) == ([path], [False])

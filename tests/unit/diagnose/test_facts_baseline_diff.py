@@ -90,7 +90,7 @@ def test_a_package_without_its_program_is_not_whole() -> None:
         "missing": {"iptables": ["/usr/sbin/iptables"], "runc": ["/usr/sbin/runc"]},
         "unfinished": ["docker.io"],
     }
-    assert read("packages", FakeProbes()) == packages.NOTHING, "a machine without dpkg"
+    assert read("packages", FakeProbes()) == packages.NO_PROBLEMS, "a machine without dpkg"
 
 
 def test_files_that_others_than_root_can_change() -> None:
@@ -112,11 +112,11 @@ def test_databases_that_cannot_be_opened() -> None:
     volumes = "/var/lib/docker/volumes/metadata.db"
     probes = FakeProbes(files={volumes: "", "/var/lib/docker/buildkit/cache.db": ""})
     assert read("databases", probes) == {"troubles": {}, "has_snapshots": False}
-    probes.troubled_databases[volumes] = "is empty"
+    probes.boltdb_errors[volumes] = "is empty"
     probes.files["/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots/1"] = ""
     assert read("databases", probes) == {"troubles": {volumes: "is empty"}, "has_snapshots": True}
     probes.stats[volumes] = Stat(0o600, 0, 0, mtime_s=probes.clock()["now"])
     assert read("databases", probes)["troubles"] == {}, "it is just being made"
     of_newer_consul = "/var/lib/nodeagent/consul/data/raft/wal/wal-meta.db"
-    probes.troubled_databases[of_newer_consul] = "is no database"
+    probes.boltdb_errors[of_newer_consul] = "is no database"
     assert read("databases", probes)["troubles"] == {of_newer_consul: "is no database"}

@@ -11,10 +11,10 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.diagnose import run_checks
-from nodeagent.diagnose.facts import Context, Source, consul_cluster, swarm
+from nodeagent.diagnose.facts import Context, FactSource, consul_cluster, swarm
 from nodeagent.diagnose.facts import consul as consul_facts
 from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import CASES
@@ -23,7 +23,7 @@ from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import make_spec
 
 ALL_SOURCES = (*consul_facts.SOURCES, *consul_cluster.SOURCES, *swarm.SOURCES)
-SOURCES: dict[str, Source[Any]] = {source.name: source for source in ALL_SOURCES}
+SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in ALL_SOURCES}
 UNITS = ("systemctl", "show")
 ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"
 INSPECT = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:/containers/consul/json"
@@ -37,8 +37,8 @@ def read(name: str, probes: FakeProbes) -> Any:
     return SOURCES[name].read(Context(probes))
 
 
-def ok(body: Any) -> Answer:
-    return Answer(200, {}, body)
+def ok(body: Any) -> HttpResponse:
+    return HttpResponse(200, {}, body)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.check}-{case.name}")
@@ -93,13 +93,13 @@ def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        (Answer(404, {}, {}), {"kind": "container", "status": "absent"}),
-        (Answer(500, {}, {"message": "boom"}), {"kind": "container", "engine": "500: boom"}),
-        (Answer(503, {}, "full"), {"kind": "container", "engine": "503: full"}),
+        (HttpResponse(404, {}, {}), {"kind": "container", "status": "absent"}),
+        (HttpResponse(500, {}, {"message": "boom"}), {"kind": "container", "engine": "500: boom"}),
+        (HttpResponse(503, {}, "full"), {"kind": "container", "engine": "503: full"}),
         ("timeout", {"kind": "container", "engine": "timeout"}),
     ],
 )
-def test_no_container_and_no_engine(answer: Answer | str, expected: dict[str, str]) -> None:
+def test_no_container_and_no_engine(answer: HttpResponse | str, expected: dict[str, str]) -> None:
     probes = FakeProbes(commands={UNITS: ENGINE_IS_UP}, answers={INSPECT: answer})
     assert read("consul.status", probes) == expected
 
@@ -238,7 +238,7 @@ def test_what_is_not_consul_gets_no_token() -> None:
 
         def get(
             self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
-        ) -> Answer:
+        ) -> HttpResponse:
             self.got.extend((headers or {}).values())
             return super().get(url, headers, timeout_s)
 
@@ -267,7 +267,7 @@ WEB = {"Spec": {"Name": "web"}, "Endpoint": {"Ports": [{"PublishedPort": 8300}]}
     [({f"unix:{paths.ENGINE_SOCKET}:/services": ok([WEB])}, "web"), ({}, "")],
     ids=["a-manager", "a-worker"],
 )
-def test_who_publishes_a_port_of_consuls(answers: dict[str, Answer | str], name: str) -> None:
+def test_who_publishes_a_port_of_consuls(answers: dict[str, HttpResponse | str], name: str) -> None:
     assert read("consul.ingress", FakeProbes(answers=answers, commands=RULES)) == {"8300": name}
     assert read("consul.ingress", FakeProbes(answers=answers)) == {}
 
@@ -291,9 +291,9 @@ def test_a_hanging_process_is_inspected() -> None:
 class ConsulWithAcls(FakeProbes):
     """Consul with ACLs: it answers only requests that have a token."""
 
-    def get(self, url: str, headers: Any = None, timeout_s: float = 0.4) -> Answer:
+    def get(self, url: str, headers: Any = None, timeout_s: float = 0.4) -> HttpResponse:
         if "/v1/" in url and "status" not in url and "X-Consul-Token" not in (headers or {}):
-            return Answer(403, {}, "Permission denied")
+            return HttpResponse(403, {}, "Permission denied")
         return super().get(url, headers, timeout_s)
 
 
@@ -305,7 +305,7 @@ class Busy(ConsulWithAcls):
 
     def get(
         self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
-    ) -> Answer:
+    ) -> HttpResponse:
         if url == f"{BASE}/":
             self.pages_until_late -= 1
             if self.pages_until_late == -1:
@@ -315,7 +315,7 @@ class Busy(ConsulWithAcls):
 
 @pytest.mark.parametrize("pages_until_late", [0, 1])
 def test_a_consul_that_was_slow_is_not_asked_without_a_token(pages_until_late: int) -> None:
-    answers: dict[str, Answer | str] = {
+    answers: dict[str, HttpResponse | str] = {
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/agent/self": ok(SELF),
         f"{BASE}/v1/agent/members": ok([]),
@@ -331,7 +331,7 @@ def test_a_consul_that_was_slow_is_not_asked_without_a_token(pages_until_late: i
 
 
 def test_a_node_without_tokens_is_refused() -> None:
-    answers: dict[str, Answer | str] = {
+    answers: dict[str, HttpResponse | str] = {
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/agent/self": ok(SELF),
         f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
@@ -374,7 +374,7 @@ def test_registrations_with_their_checks() -> None:
 
 
 def test_the_record_of_the_clusters_swarm() -> None:
-    answers: dict[str, Answer | str] = {
+    answers: dict[str, HttpResponse | str] = {
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
         f"{BASE}/v1/kv/nodeagent/demo/swarm/state?raw": ok('{"swarm_id": "abc"}'),
@@ -386,7 +386,7 @@ def test_the_record_of_the_clusters_swarm() -> None:
     with_acls.answers[f"{BASE}/v1/kv/docker/swarm/nodes?keys"] = ok(["docker/swarm/nodes/a:2376"])
     with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = "timeout"
     assert SOURCES["swarm.record"].read(context) == {"swarm_id": "abc"}
-    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = Answer(404, {}, "")
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = HttpResponse(404, {}, "")
     assert SOURCES["swarm.record"].read(context) == {
         "swarm_id": "abc",
         "registered": "a:2376",
@@ -399,12 +399,12 @@ def test_the_record_of_the_clusters_swarm() -> None:
 def test_unhealthy_servers_are_reported_as_text() -> None:
     server = {"Name": "s2", "Healthy": False, "Voter": True, "SerfStatus": "failed"}
     health = {"Healthy": False, "FailureTolerance": 0, "Servers": [server]}
-    answers: dict[str, Answer | str] = {
+    answers: dict[str, HttpResponse | str] = {
         f"{BASE}/": ok("Consul Agent"),
-        f"{BASE}/v1/operator/autopilot/health": Answer(429, {}, json.dumps(health)),
+        f"{BASE}/v1/operator/autopilot/health": HttpResponse(429, {}, json.dumps(health)),
     }
-    asked = consul_cluster.Asker(FakeProbes(answers=answers))
-    assert asked.ask("operator/autopilot/health") == (health, "")
+    asked = consul_cluster.ConsulReader(FakeProbes(answers=answers))
+    assert asked.get("operator/autopilot/health") == (health, "")
 
 
 def test_keys_and_tokens_are_not_shown() -> None:

@@ -9,11 +9,11 @@ import pytest
 
 from nodeagent.diagnose.checks import SOURCES
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.engine import line_time
-from nodeagent.diagnose.facts.engine_config import decoded
+from nodeagent.diagnose.facts.engine import log_line_time
+from nodeagent.diagnose.facts.engine_config import parse_daemon_json
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import dockerd
-from nodeagent.machine.probe_protocol import Answer, Stat
+from nodeagent.machine.probe_protocol import HttpResponse, Stat
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_facts_active_probes import stored
 
@@ -78,7 +78,7 @@ def read(name: str, probes: FakeProbes, state: str = "active") -> Any:
     ],
 )
 def test_where_a_file_stops_being_json(text: str, kind: str, line: int, column: int) -> None:
-    problem = decoded(text)["problem"]
+    problem = parse_daemon_json(text)["problem"]
     assert problem is not None
     assert (problem["kind"], problem["line"], problem["column"]) == (kind, line, column)
 
@@ -86,13 +86,13 @@ def test_where_a_file_stops_being_json(text: str, kind: str, line: int, column: 
 def test_a_file_shows_no_secrets() -> None:
     logs, proxies = {"splunk-token": "abc", "tag": "x"}, {"http-proxy": "u:p@h"}
     text = "\ufeff" + json.dumps({"log-opts": logs, "proxies": proxies})
-    found = decoded(text)
+    found = parse_daemon_json(text)
     assert found["has_mark"]
     assert found["options"] == {
         "log-opts": {"splunk-token": "[redacted]", "tag": "x"},
         "proxies": {"http-proxy": "[redacted]"},
     }
-    assert decoded('{"dns": [], "dns": []}')["twice"] == ["dns"]
+    assert parse_daemon_json('{"dns": [], "dns": []}')["twice"] == ["dns"]
 
 
 def test_daemon_json_in_every_state() -> None:
@@ -211,7 +211,7 @@ def test_the_swarm_is_where_the_engines_data_is_and_not_where_it_was() -> None:
 
 def test_an_engine_that_is_not_active_is_not_touched() -> None:
     class Untouched(FakeProbes):
-        def get(self, url: str, *_: object, **__: object) -> Answer:
+        def get(self, url: str, *_: object, **__: object) -> HttpResponse:
             raise AssertionError(url)
 
     for name in ("engine.socket", "engine.info", "engine.loops", "engine.ports", "engine.firewall"):
@@ -225,18 +225,18 @@ def test_the_socket() -> None:
     assert read("engine.socket", probes) == {"state": "refused"}
     probes.answers[f"{SOCKET}/_ping"] = "timeout"
     assert read("engine.socket", probes) == {"state": "timeout"}
-    probes.answers[f"{SOCKET}/_ping"] = Answer(200, {"server": "Docker/26.1.5 (linux)"}, "OK")
+    probes.answers[f"{SOCKET}/_ping"] = HttpResponse(200, {"server": "Docker/26.1.5 (linux)"}, "OK")
     assert read("engine.socket", probes)["by"] == "Docker/26.1.5 (linux)"
 
 
 def test_the_summary_of_info() -> None:
     info = {"ServerVersion": "26.1.5", "Warnings": None}
     probes = FakeProbes()
-    probes.answers[f"{SOCKET}/info"] = Answer(200, {}, info)
-    probes.answers[f"{SOCKET}/version"] = Answer(200, {}, {"MinAPIVersion": "1.24"})
+    probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, info)
+    probes.answers[f"{SOCKET}/version"] = HttpResponse(200, {}, {"MinAPIVersion": "1.24"})
     info = read("engine.info", probes)
     assert (info["version"], info["warnings"], info["api"]) == ("26.1.5", [], ["1.24", ""])
-    probes.answers[f"{SOCKET}/info"] = Answer(500, {}, {"message": "no"})
+    probes.answers[f"{SOCKET}/info"] = HttpResponse(500, {}, {"message": "no"})
     with pytest.raises(HostError, match="status 500"):
         read("engine.info", probes)
 
@@ -244,8 +244,8 @@ def test_the_summary_of_info() -> None:
 def test_its_proxies_are_tried_and_no_passwords_kept() -> None:
     info = {"HttpProxy": "http://me:secret@10.0.0.5:3128", "HttpsProxy": "https://proxy.test"}
     probes = FakeProbes(connections={("10.0.0.5", 3128): "connected"})
-    probes.answers[f"{SOCKET}/info"] = Answer(200, {}, info)
-    probes.answers[f"{SOCKET}/version"] = Answer(200, {}, {})
+    probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, info)
+    probes.answers[f"{SOCKET}/version"] = HttpResponse(200, {}, {})
     proxies = read("engine.info", probes)["proxies"]
     assert proxies == {"10.0.0.5:3128": "connected", "proxy.test:443": "refused"}
 
@@ -264,7 +264,7 @@ def test_its_log_since_its_last_start() -> None:
     log = read("engine.log", probes)
     assert len(log["lines"]) == 2
     assert log["lines"][1].endswith('level=error msg="no"')
-    assert log["reloaded_s"] == line_time('time="2026-11-24T02:32:43Z"') == 1795487563.0
+    assert log["reloaded_s"] == log_line_time('time="2026-11-24T02:32:43Z"') == 1795487563.0
 
 
 def test_containers_that_end_again_and_again() -> None:
@@ -274,8 +274,8 @@ def test_containers_that_end_again_and_again() -> None:
     ]
     about = {"Name": "/web", "RestartCount": 9, "State": {"Error": "", "ExitCode": 7}}
     probes = FakeProbes()
-    probes.answers[f"{SOCKET}/containers/json?all=1"] = Answer(200, {}, listed)
-    probes.answers[f"{SOCKET}/containers/a1/json"] = Answer(200, {}, about)
+    probes.answers[f"{SOCKET}/containers/json?all=1"] = HttpResponse(200, {}, listed)
+    probes.answers[f"{SOCKET}/containers/a1/json"] = HttpResponse(200, {}, about)
     assert read("engine.loops", probes) == [
         {"name": "web", "restarts": 9, "error": "", "status": 7, "is_killed": False}
     ]
@@ -287,7 +287,7 @@ def test_ports_that_are_kept_for_no_container() -> None:
     proxies = [("tcp", "0.0.0.0", 80), ("tcp", "::", 80), ("udp", "::", 80), ("tcp", "::", 8080)]
     lines = [" 95 /usr/sbin/dockerd -H fd://", *(line.format(*proxy) for proxy in proxies)]
     probes = FakeProbes(commands={("ps",): "\n".join(lines)})
-    probes.answers[f"{SOCKET}/containers/json"] = Answer(200, {}, listed)
+    probes.answers[f"{SOCKET}/containers/json"] = HttpResponse(200, {}, listed)
     assert read("engine.ports", probes) == {"80/udp": 90, "8080/tcp": 90}
 
 
@@ -335,7 +335,7 @@ def test_bridges_that_networks_need() -> None:
     listed = [{"Name": "bridge", "Options": named}, {"Name": "app", "Id": "0123456789abcdef"}]
     probes = FakeProbes()
     url = f"{SOCKET}/networks?filters=%7B%22driver%22:%5B%22bridge%22%5D%7D"
-    probes.answers[url] = Answer(200, {}, listed)
+    probes.answers[url] = HttpResponse(200, {}, listed)
     bridges = read("engine.bridges", probes)
     assert [network["bridge"] for network in bridges["networks"]] == ["docker0", "br-0123456789ab"]
 

@@ -8,19 +8,19 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose import run_checks
-from nodeagent.diagnose.checks.firewall_trace import Packet, dropped, parsed
-from nodeagent.diagnose.facts import Context, Source
+from nodeagent.diagnose.checks.firewall_trace import Packet, find_dropping_rule, parse_firewall
+from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts import host as host_facts
 from nodeagent.diagnose.facts import network as network_facts
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.diagnose.findings import Facts
 from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import Answer, Space, Stat
+from nodeagent.machine.probe_protocol import HttpResponse, Space, Stat
 from tests.unit.diagnose.probes import FakeProbes
 
 GIB = 1 << 30
 ACCEPT = {"accept": None}
-SOURCES: dict[str, Source[Any]] = {
+SOURCES: dict[str, FactSource[Any]] = {
     each.name: each for each in (*host_facts.SOURCES, *network_facts.SOURCES)
 }
 
@@ -74,7 +74,7 @@ UFW = """\
 
 
 def read(name: str, probes: FakeProbes) -> Any:
-    source: Source[Any] = SOURCES[name]
+    source: FactSource[Any] = SOURCES[name]
     return source.read(Context(probes))
 
 
@@ -177,7 +177,9 @@ def test_the_time_is_bounded_by_files_certificates_and_the_metadata_service() ->
         stats={"/run/nodeagent/status.json": Stat(0o644, 0, 1, 1.7e9 + 500)},
         parsed_certificates={"PEM": [{"not_before": 5.0, "not_after": 6.0, "subject": "CN=x"}]},
         answers={
-            host_facts.METADATA_URL: Answer(200, {"date": "Tue, 14 Nov 2023 22:14:20 GMT"}, "")
+            host_facts.METADATA_URL: HttpResponse(
+                200, {"date": "Tue, 14 Nov 2023 22:14:20 GMT"}, ""
+            )
         },
     )
     found = read("host.clock", probes)
@@ -253,8 +255,8 @@ def test_the_running_consul_knows_more_than_its_file() -> None:
     probes = FakeProbes(
         files={str(network_facts.SERF_SNAPSHOT): "alive: b 10.10.6.22:8301\nnot-alive: b\n"},
         answers={
-            "http://127.0.0.1:8500/": Answer(200, {}, "Consul Agent"),
-            "http://127.0.0.1:8500/v1/agent/members": Answer(200, {}, [member, failed]),
+            "http://127.0.0.1:8500/": HttpResponse(200, {}, "Consul Agent"),
+            "http://127.0.0.1:8500/v1/agent/members": HttpResponse(200, {}, [member, failed]),
         },
         connections={("10.10.6.22", 8301): "connected", ("10.10.6.22", 7946): "timeout"},
     )
@@ -299,12 +301,14 @@ def test_a_dangling_resolv_conf_is_distinguished_from_a_missing_one() -> None:
         (into("udp", 8301), True),
         (into("tcp", 8301, "192.168.1.1"), True),
         (into("tcp", 22, "192.168.1.1"), False),
-        (Packet("tcp", 8301, "10.10.6.11", "10.10.6.21", "host0", is_in=False), False),
+        (Packet("tcp", 8301, "10.10.6.11", "10.10.6.21", "host0", is_inbound=False), False),
     ],
 )
 def test_a_packet_finds_its_way_through_ufw(packet: Packet, is_dropped: bool) -> None:
     probes = FakeProbes(commands={("iptables-save", "-t", "filter"): UFW})
-    assert bool(dropped(parsed(read("net.firewall", probes)), packet)) is is_dropped
+    assert (
+        bool(find_dropping_rule(parse_firewall(read("net.firewall", probes)), packet)) is is_dropped
+    )
 
 
 @pytest.mark.parametrize(("match", "is_dropped"), [("--syn", True), ("! --syn", False)])
@@ -313,8 +317,8 @@ def test_a_rule_about_connections_that_begin_is_distinguished_from_its_opposite(
 ) -> None:
     rules = f":INPUT ACCEPT [0:0]\n-A INPUT -p tcp {match} -j DROP\n"
     probes = FakeProbes(commands={("iptables-save", "-t", "filter"): rules})
-    tables = parsed(read("net.firewall", probes))
-    assert bool(dropped(tables, into("tcp", 8301))) is is_dropped
+    tables = parse_firewall(read("net.firewall", probes))
+    assert bool(find_dropping_rule(tables, into("tcp", 8301))) is is_dropped
 
 
 @pytest.mark.parametrize("banned", [3, 9000])
@@ -324,9 +328,9 @@ def test_addresses_that_are_banned_by_the_thousand_hide_no_rule(banned: int) -> 
     jump = "-A INPUT -p tcp -m multiport --dports 22 -j f2b-sshd"
     said = "\n".join([":f2b-sshd - [0:0]", *bans, jump, UFW])
     probes = FakeProbes(commands={("iptables-save", "-t", "filter"): said})
-    tables = parsed(read("net.firewall", probes))
-    assert not dropped(tables, into("tcp", 8301))
-    assert dropped(tables, into("udp", 8301))
+    tables = parse_firewall(read("net.firewall", probes))
+    assert not find_dropping_rule(tables, into("tcp", 8301))
+    assert find_dropping_rule(tables, into("udp", 8301))
 
 
 @pytest.mark.parametrize(("allowed", "is_dropped"), [(3, True), (9000, False)])
@@ -336,7 +340,10 @@ def test_what_is_let_in_further_down_than_was_read_is_not_known(
     rules = [f"-A INPUT -s 1.1.{n >> 8}.{n & 255}/32 -j ACCEPT" for n in range(allowed)]
     said = "\n".join([":INPUT DROP [0:0]", *rules])
     probes = FakeProbes(commands={("iptables-save", "-t", "filter"): said})
-    assert bool(dropped(parsed(read("net.firewall", probes)), into("tcp", 8301))) is is_dropped
+    assert (
+        bool(find_dropping_rule(parse_firewall(read("net.firewall", probes)), into("tcp", 8301)))
+        is is_dropped
+    )
 
 
 @pytest.mark.parametrize(
@@ -357,7 +364,9 @@ def test_a_packet_has_to_pass_the_legacy_tables_too(
         },
         files={"/proc/net/ip_tables_names": "nat\nfilter\n"},
     )
-    assert dropped(parsed(read("net.firewall", probes)), into("tcp", 8301)) == rule
+    assert (
+        find_dropping_rule(parse_firewall(read("net.firewall", probes)), into("tcp", 8301)) == rule
+    )
 
 
 def nft(chain: str, *expressions: dict[str, Any], **values: str) -> dict[str, Any]:
@@ -393,8 +402,8 @@ def test_firewalld_lets_the_cluster_in_by_its_zone_alone(source: str, is_dropped
     ]
     said = json.dumps({"nftables": [{"metainfo": {}}, *rules]})
     probes = FakeProbes(files={"/usr/sbin/nft": ""}, commands={("nft",): said})
-    tables = parsed(read("net.firewall", probes))
-    assert bool(dropped(tables, into("tcp", 8301, source))) is is_dropped
+    tables = parse_firewall(read("net.firewall", probes))
+    assert bool(find_dropping_rule(tables, into("tcp", 8301, source))) is is_dropped
 
 
 @pytest.mark.parametrize(
@@ -412,9 +421,9 @@ def test_firewalld_lets_the_cluster_in_by_its_zone_alone(source: str, is_dropped
 )
 def test_a_rule_that_is_not_understood_drops_nothing(rule: str, is_dropped: bool) -> None:
     found = iptables([":INPUT ACCEPT [0:0]", *rule.splitlines()])
-    assert bool(dropped(parsed(found), into("tcp", 8301))) is is_dropped
+    assert bool(find_dropping_rule(parse_firewall(found), into("tcp", 8301))) is is_dropped
 
 
 def test_nothing_leads_out_of_a_circle_of_chains() -> None:
     lines = [":INPUT ACCEPT [0:0]", "-A INPUT -j X", "-A X -j X", "-A X -j DROP"]
-    assert dropped(parsed(iptables(lines)), into("tcp", 8301))
+    assert find_dropping_rule(parse_firewall(iptables(lines)), into("tcp", 8301))

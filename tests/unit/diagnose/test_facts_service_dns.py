@@ -11,7 +11,7 @@ from nodeagent import paths
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.facts.service_dns import _DESIRED_RUNNING, UNKNOWN_TASKS
 from nodeagent.diagnose.facts.swarm import ENGINE
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_facts_swarm import INFO, NODE
 
@@ -50,7 +50,7 @@ def unknown(
         },
     }
     for path, body in bodies.items():
-        probes.answers[f"{ENGINE}{path}"] = Answer(200, {}, body)
+        probes.answers[f"{ENGINE}{path}"] = HttpResponse(200, {}, body)
     return UNKNOWN_TASKS.read(Context(probes))
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nodeagent.diagnose.facts import Context
 from nodeagent.diagnose.facts.swarm import ENGINE, SOURCES
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 
 FACTS = Path(__file__).parents[2] / "golden" / "facts.server.json"
@@ -31,8 +31,8 @@ def test_a_manager_reports_the_node_fields_that_the_checks_are_tested_with() -> 
     probes = FakeProbes(
         commands={("systemctl", "show", "-p"): "Id=docker.service\nActiveState=active"}
     )
-    probes.answers[f"{ENGINE}/info"] = Answer(200, {}, {"Swarm": INFO})
-    probes.answers[f"{ENGINE}/nodes"] = Answer(200, {}, [NODE])
+    probes.answers[f"{ENGINE}/info"] = HttpResponse(200, {}, {"Swarm": INFO})
+    probes.answers[f"{ENGINE}/nodes"] = HttpResponse(200, {}, [NODE])
     [source] = [source for source in SOURCES if source.name == "swarm.nodes"]
     recorded = json.loads(FACTS.read_text("utf-8"))["sources"]["swarm.nodes"]
     [worker] = [node for node in recorded if node["role"] == "worker"]

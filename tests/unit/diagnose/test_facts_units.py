@@ -206,4 +206,4 @@ def test_a_boot_that_has_not_come_to_the_agent_yet_is_on_its_way() -> None:
 @pytest.mark.parametrize("path", [str(paths.CONSUL_BINARY), str(paths.CONSUL_ARCHIVE)])
 def test_consuls_program_and_its_archive_are_for_root_to_change(path: str) -> None:
     probes = FakeProbes(stats={path: Stat(0o777, 0, 1, 0.0)})
-    assert list(units_facts.CHANGEABLE.read(Context(probes))) == [path]
+    assert list(units_facts.WRITABLE_BY_OTHERS.read(Context(probes))) == [path]

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.machine.adapters import connection_limits
 from nodeagent.machine.adapters.connection_limits import (
-    AHEAD_S,
+    MAX_CREDIT_S,
     MIN_BYTES_PER_S,
     ClientConnection,
     ConnectionLimiter,
@@ -84,7 +84,7 @@ def test_a_slow_line_gets_an_image_whole(server: Server, speed: float, *, stays:
 def test_a_fast_client_that_stalls_gets_no_more_time_than_others(server: Server) -> None:
     client = server.connect("10.10.0.21")
     server.receive(client, 100_000_000, 3)
-    server.now_s += AHEAD_S + MAX_LAG_S - 1
+    server.now_s += MAX_CREDIT_S + MAX_LAG_S - 1
     assert server.limiter.disconnect_lagging() == pytest.approx(1)
     server.now_s += 1
     assert server.limiter.disconnect_lagging() is None

@@ -25,13 +25,13 @@ TIME = "    2026-11-24T02:32:40.123Z"
 def test_warnings_and_errors_are_problems_unless_healthy_nodes_log_them(
     line: str, *, is_problem: bool
 ) -> None:
-    assert consul_log.is_trouble(line) == is_problem
+    assert consul_log.is_problem(line) == is_problem
 
 
 def test_messages_that_differ_in_port_and_time_are_one() -> None:
     heard = "[ERROR] agent: failed to receive: No key from=10.9.0.1"
-    first = consul_log.message_of(f"{TIME} {heard}:44028")
-    assert first == consul_log.message_of(f"    2026-11-24T02:35:01.9Z {heard}:51930")
+    first = consul_log.normalized_message(f"{TIME} {heard}:44028")
+    assert first == consul_log.normalized_message(f"    2026-11-24T02:35:01.9Z {heard}:51930")
     assert first == "agent: failed to receive: No key from=10.9.0.1"
 
 
@@ -45,7 +45,7 @@ def test_messages_that_differ_in_port_and_time_are_one() -> None:
     ],
 )
 def test_the_reason_why_consul_ended(lines: tuple[str, ...], reason: str) -> None:
-    assert consul_log.reason_of_end(lines) == reason
+    assert consul_log.exit_reason(lines) == reason
 
 
 START = "==> Starting Consul agent..."

@@ -158,11 +158,11 @@ def test_a_refused_image_does_not_block_the_others(
 ) -> None:
     engine.refusal = ApiError(status, "no")
     engine.adapter.remove(engine.store().images[0])
-    assert engine.store().images[0].is_held == is_held
+    assert engine.store().images[0].is_in_use == is_held
 
 
 def test_a_removal_that_had_no_space_is_tried_again(engine: Engine) -> None:
     engine.refusal = ApiError(500, "write .tmp-repositories.json: no space left on device")
     with pytest.raises(HostError, match="no space left"):
         engine.adapter.remove(engine.store().images[0])
-    assert not engine.store().images[0].is_held
+    assert not engine.store().images[0].is_in_use

@@ -16,7 +16,7 @@ from nodeagent.agent import artifact_server
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters.file_server import FileServer
-from nodeagent.steps.node.identity import Record
+from nodeagent.steps.node.identity import IdentityRecord
 from tests.unit.fakes import FakeFiles, make_spec
 
 DATA = b"a program " * 100_000
@@ -89,7 +89,7 @@ class Listens:
     [pytest.param("server", "10.10.0.11", id="server"), pytest.param("worker", "", id="worker")],
 )
 def test_servers_alone_give_files(role: str, address: str) -> None:
-    record = Record("demo", "machine", role=role, address="10.10.0.11")
+    record = IdentityRecord("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
     share = artifact_server.ArtifactServer(files, Listens)
     share.after_round(make_spec(), Cycle(()))

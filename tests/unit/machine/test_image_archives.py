@@ -20,7 +20,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.image_archives import Images
+from nodeagent.machine.adapters.image_archives import ImageArchives
 from tests.servers import serving
 
 PROGRAM = b"the program"
@@ -121,9 +121,9 @@ def test_a_token_is_requested_anonymously_or_with_this_machines_credentials(
     config = {"auths": {registry.endpoint: auth} if credentials else {}}
     (tmp_path / "config.json").write_text(json.dumps(config))
     image, archive = f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar"
-    Images().pull(image, archive, ignore)
+    ImageArchives().pull(image, archive, ignore)
     assert set(registry.scopes) == {"repository:hashicorp/consul:pull"}
-    assert Images().unpack_program(archive, image, tmp_path / "consul") == digest(CONFIG)[7:]
+    assert ImageArchives().unpack_program(archive, image, tmp_path / "consul") == digest(CONFIG)[7:]
     assert (tmp_path / "consul").read_bytes() == PROGRAM, "of the last layer that has it"
 
 
@@ -131,7 +131,9 @@ def test_what_is_not_what_the_manifest_says_is_not_kept(registry: Registry, tmp_
     last = digest(LAYERS[-1])
     registry.blobs[last] = bytes(len(LAYERS[-1]))
     with pytest.raises(HostError, match="is something else"):
-        Images().pull(f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar", ignore)
+        ImageArchives().pull(
+            f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar", ignore
+        )
     assert list(tmp_path.iterdir()) == []
 
 
@@ -164,5 +166,5 @@ def test_a_file_with_something_else(content: bytes, problem: str, tmp_path: Path
     archive = tmp_path / "consul.tar"
     archive.write_bytes(content)
     with pytest.raises(HostError, match=problem):
-        Images().unpack_program(archive, "hashicorp/consul:1.22", tmp_path / "bin/consul")
+        ImageArchives().unpack_program(archive, "hashicorp/consul:1.22", tmp_path / "bin/consul")
     assert not (tmp_path / "bin/consul").exists()

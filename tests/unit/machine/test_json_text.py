@@ -46,11 +46,11 @@ def test_a_level_more_is_refused() -> None:
 def test_a_response_loses_only_what_is_too_deep(levels: int) -> None:
     deep = '[{"[\\"": ' * levels + "7" + "}]" * levels
     text = f'[{{"name": "web", "proxy": {deep}}}, {{"name": "]}}", "proxy": {{}}}}]'
-    one, other = json_text.parse_answer(text)
+    one, other = json_text.parse_response(text)
     assert one["name"] == "web"
     assert other == {"name": "]}", "proxy": {}}
 
 
 def test_half_of_a_deep_response_is_a_value_error() -> None:
     with pytest.raises(ValueError):
-        json_text.parse_answer("[" * 100_000)
+        json_text.parse_response("[" * 100_000)

@@ -40,7 +40,7 @@ def shown(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
         return "\n\n".join(paragraphs.get(mount_point, NONE) for mount_point in mount_points)
 
     monkeypatch.setattr(systemd, "run", run)
-    systemd._MOUNT_CACHE.forget()
+    systemd._MOUNT_CACHE.clear()
     return paragraphs
 
 
@@ -52,14 +52,14 @@ def test_a_disk_that_is_missing_and_one_that_systemd_waits_for(shown: dict[str, 
     shown["/data"] = FROM_FSTAB.format(disk="/dev/sdb", state="inactive", job="")
     shown["/data/docker"] = FROM_FSTAB.format(disk="/dev/sdc", state="inactive", job="123")
     assert mounts(Path("/data/docker/x")) == (
-        Mount(Path("/data"), "/dev/sdb", "/etc/fstab", is_mounted=False, since_s=822.469366),
+        Mount(Path("/data"), "/dev/sdb", "/etc/fstab", is_mounted=False, mounted_at_s=822.469366),
         Mount(
             Path("/data/docker"),
             "/dev/sdc",
             "/etc/fstab",
             is_mounted=False,
-            is_awaited=True,
-            since_s=822.469366,
+            is_pending=True,
+            mounted_at_s=822.469366,
         ),
     )
 
@@ -68,7 +68,7 @@ def test_a_link_leads_to_the_disk_that_it_needs(shown: dict[str, str], tmp_path:
     link = tmp_path / "docker"
     link.symlink_to("/data/docker")
     shown["/data"] = FROM_FSTAB.format(disk="/dev/sdb", state="inactive", job="")
-    assert [mount.place for mount in mounts(link)] == [Path("/data")]
+    assert [mount.mount_point for mount in mounts(link)] == [Path("/data")]
 
 
 def test_a_mounted_disk_is_known_by_its_uuid(
@@ -81,7 +81,7 @@ def test_a_mounted_disk_is_known_by_its_uuid(
     device = tmp_path.stat().st_dev
     known = tmp_path / f"b{os.major(device)}:{os.minor(device)}"
     known.write_text("S:disk/by-id/x\nE:ID_FS_UUID=5f0c-1\nE:ID_FS_UUID_ENC=5f0c-1\n")
-    systemd._MOUNT_CACHE.forget()
+    systemd._MOUNT_CACHE.clear()
     assert [mount.disk for mount in mounts(tmp_path)] == ["UUID=5f0c-1"]
 
 

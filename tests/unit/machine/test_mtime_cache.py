@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.machine.adapters import mtime_cache
-from nodeagent.machine.adapters.mtime_cache import Remembered
+from nodeagent.machine.adapters.mtime_cache import MtimeCache
 
 
 class Counter:
@@ -18,7 +18,7 @@ class Counter:
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.count = directory, 0
-        self.cache: Remembered[int] = Remembered()
+        self.cache: MtimeCache[int] = MtimeCache()
         self.age(10)
 
     def age(self, seconds: float) -> None:
@@ -72,7 +72,7 @@ def test_a_value_that_is_not_cacheable_or_has_no_path_is_always_read(tmp_path: P
 def test_a_cleared_cache_reads_again(tmp_path: Path) -> None:
     counter = Counter(tmp_path)
     assert counter.get() == 1
-    counter.cache.forget()
+    counter.cache.clear()
     assert counter.get() == 2
 
 

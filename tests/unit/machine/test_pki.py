@@ -65,7 +65,7 @@ def test_what_is_for_one_purpose_says_nothing_about_another() -> None:
 def test_a_cluster_finds_its_keys_again_with_every_later_version() -> None:
     """Another value here is another key on every node of every cluster there is."""
     kept = secrets.ServerSecrets(SEED, (AUTHORITY,), {})
-    keys = secrets.keys(kept, PKI)
+    keys = secrets.derive_keys(kept, PKI)
     assert keys.server_token is not None
     assert {
         "gossip": keys.gossip[0].reveal(),
@@ -413,7 +413,7 @@ KEPT = secrets.ServerSecrets(SEED, (AUTHORITY,), {})
 
 
 def csr_of(request_and_key: Secret) -> str:
-    [text] = secrets.parts(request_and_key.reveal(), "CERTIFICATE REQUEST")
+    [text] = secrets.pem_blocks(request_and_key.reveal(), "CERTIFICATE REQUEST")
     return text
 
 
@@ -533,8 +533,8 @@ def test_a_request_that_was_damaged_anywhere_is_refused_or_is_right() -> None:
 
 def test_a_certificate_and_its_key_belong_together() -> None:
     mine, other = issue(), issue()
-    [pem], [key] = secrets.parts(mine, "CERTIFICATE"), secrets.parts(mine, "PRIVATE KEY")
-    [strange] = secrets.parts(other, "PRIVATE KEY")
+    [pem], [key] = secrets.pem_blocks(mine, "CERTIFICATE"), secrets.pem_blocks(mine, "PRIVATE KEY")
+    [strange] = secrets.pem_blocks(other, "PRIVATE KEY")
     assert PKI.is_pair(pem + key)
     assert PKI.is_pair(key + pem)
     for text in ("", "junk", pem, key, pem + strange, pem + key[:80], "\udc80"):
@@ -543,8 +543,8 @@ def test_a_certificate_and_its_key_belong_together() -> None:
 
 def test_each_signing_request_has_its_own_key() -> None:
     requests = [PKI.request("x").reveal() for _ in range(2)]
-    keys = {secrets.parts(text, "PRIVATE KEY")[0] for text in requests}
+    keys = {secrets.pem_blocks(text, "PRIVATE KEY")[0] for text in requests}
     assert len(keys) == 2
     pem = signed(csr_of(Secret(requests[0])))
-    assert PKI.is_pair(pem + secrets.parts(requests[0], "PRIVATE KEY")[0])
-    assert not PKI.is_pair(pem + secrets.parts(requests[1], "PRIVATE KEY")[0])
+    assert PKI.is_pair(pem + secrets.pem_blocks(requests[0], "PRIVATE KEY")[0])
+    assert not PKI.is_pair(pem + secrets.pem_blocks(requests[1], "PRIVATE KEY")[0])

@@ -12,7 +12,7 @@ from nacl.secret import SecretBox
 from nodeagent.machine import protobuf
 from nodeagent.machine.adapters import raft_wal
 from nodeagent.machine.swarm_store import SwarmStore
-from tests.unit.features.backups.test_backup_file import kept
+from tests.unit.features.backups.test_backup_file import sample_backup
 
 CREATE, REMOVE = 1, 3
 SECRET = 7
@@ -24,7 +24,7 @@ class Manager:
     """The files of a restored one, and entries behind them."""
 
     def __init__(self, directory: Path) -> None:
-        store = kept().store
+        store = sample_backup().store
         assert store is not None
         self.store = store
         self.directory = directory
@@ -32,7 +32,7 @@ class Manager:
         [self.log] = directory.glob("raft/*/*.wal")
         key_file = (directory / "certificates/swarm-node.key").read_text()
         [header] = re.findall("raft-dek: (.*)", key_file)
-        self.key = protobuf.part(base64.b64decode(header), 2)
+        self.key = protobuf.bytes_field(base64.b64decode(header), 2)
 
     def append(self, after: int, id_: str, action: int = CREATE, target: int = SECRET) -> None:
         secret = protobuf.message((1, id_.encode()), (3, protobuf.message((2, b"data"))))

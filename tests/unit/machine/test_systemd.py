@@ -27,7 +27,7 @@ def queries(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
         return "\n\n".join("ActiveState=active\nUnitFileState=disabled" for _ in names)
 
     monkeypatch.setattr(systemd, "run", run)
-    systemd._UNIT_CACHE.forget()
+    systemd._UNIT_CACHE.clear()
     return calls
 
 
@@ -42,11 +42,11 @@ def manager(tmp_path: Path) -> SystemdManager:
 def test_each_of_several_units_is_cached(
     queries: list[tuple[str, ...]], manager: SystemdManager
 ) -> None:
-    assert set(manager.look("a.service", "b.service")) == {"a.service", "b.service"}
+    assert set(manager.show_units("a.service", "b.service")) == {"a.service", "b.service"}
     assert manager.unit("b.service").is_active
-    assert manager.look("b.service", "a.service")["a.service"].is_active
+    assert manager.show_units("b.service", "a.service")["a.service"].is_active
     assert queries == [("a.service", "b.service")]
-    manager.look("a.service", "c.service")
+    manager.show_units("a.service", "c.service")
     assert queries[1:] == [("a.service", "c.service")]
 
 
@@ -74,7 +74,7 @@ def test_a_file_of_environment_is_read_each_time(
         f"ignore_errors=no }}\nEnvironmentFiles={options} (ignore_errors=yes)"
     )
     monkeypatch.setattr(systemd, "run", lambda *_: shown)
-    systemd._UNIT_CACHE.forget()
+    systemd._UNIT_CACHE.clear()
     then = time.time() - 60
     for option in ("--debug", "--icc=false"):
         options.write_text(f"MORE={option}\n")
@@ -95,7 +95,7 @@ def test_words_of_a_command_that_stand_in_drop_ins() -> None:
         "FragmentPath": "/docker.service",
         "DropInPaths": " ".join(drop_ins),
     }
-    assert {word.text: word.place for word in systemd.command(values, drop_ins)} == {
+    assert {word.text: word.source_file for word in systemd.parse_exec_start(values, drop_ins)} == {
         "/bin/dockerd": "/10-machine.conf",
         "--one": "/docker.service",
         "--two": "/20-owner.conf",

@@ -31,5 +31,5 @@ def test_what_a_terminal_can_show(
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
-    assert terminal.can_be_drawn_on() == is_drawn_on
+    assert terminal.supports_escape_sequences() == is_drawn_on
     assert terminal.has_colours() == is_coloured

@@ -9,7 +9,7 @@ import unicodedata
 import pytest
 
 from nodeagent.machine.adapters import standard_streams
-from nodeagent.machine.terminal_text import own, readable
+from nodeagent.machine.terminal_text import sanitize, trusted
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from nodeagent.machine.terminal_text import own, readable
     ],
 )
 def test_text_stays_as_it_is(text: str) -> None:
-    assert readable(text) == text
+    assert sanitize(text) == text
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_text_stays_as_it_is(text: str) -> None:
     ],
 )
 def test_what_a_terminal_would_obey_goes(text: str, rest: str) -> None:
-    assert readable(text) == rest
+    assert sanitize(text) == rest
 
 
 def test_nothing_is_forgotten() -> None:
@@ -50,17 +50,17 @@ def test_nothing_is_forgotten() -> None:
         is_ordering = unicodedata.bidirectional(character) in (
             *("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"),
         )
-        is_removed = readable(character) == ""
+        is_removed = sanitize(character) == ""
         if character not in "\n\t\u061c\u200e\u200f":  # the last three are letters without width
             assert is_removed == (is_control or is_ordering), ascii(character)
 
 
 def test_our_own_sequences_pass_and_cannot_be_imitated() -> None:
-    red = own("\x1b[31m")
-    assert readable(f"{red}a") == "\x1b[31ma"
+    red = trusted("\x1b[31m")
+    assert sanitize(f"{red}a") == "\x1b[31ma"
     mark = red.removesuffix("[31m")
     assert mark not in ("", "\x1b")
-    assert readable(f"{mark[:-1]}[31m") == f"{mark[1:-1]}[31m"
+    assert sanitize(f"{mark[:-1]}[31m") == f"{mark[1:-1]}[31m"
 
 
 def test_the_standard_streams_pass_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ def test_the_standard_streams_pass_nothing_else(monkeypatch: pytest.MonkeyPatch)
     standard_streams.prepare()  # a second call changes nothing
     for name, buffer in buffers.items():
         stream = getattr(sys, name)
-        print("a\x1b[2Jb", own("\x1b[1m"), file=stream, end="")
+        print("a\x1b[2Jb", trusted("\x1b[1m"), file=stream, end="")
         stream.writelines(["\x07c", "d"])
         stream.flush()
         assert buffer.getvalue() == b"ab \x1b[1mcd"

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.machine.model import OWN_SERVICES
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.operations import cluster_status
 from tests.unit.agent.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
@@ -48,10 +48,12 @@ def probes(
     members = [{"Node": name, "Status": status} for name, status in states.items()]
     return FakeProbes(
         answers={
-            cluster_status.MEMBERS_URL: Answer(200, headers, members),
-            cluster_status.AGENTS_URL: Answer(200, {}, list(agents)),
-            cluster_status.SERVICES_URL: Answer(200, {}, dict.fromkeys((*OWN_SERVICES, *services))),
-            cluster_status.CRITICAL_CHECKS_URL: Answer(
+            cluster_status.MEMBERS_URL: HttpResponse(200, headers, members),
+            cluster_status.AGENTS_URL: HttpResponse(200, {}, list(agents)),
+            cluster_status.SERVICES_URL: HttpResponse(
+                200, {}, dict.fromkeys((*RESERVED_SERVICE_NAMES, *services))
+            ),
+            cluster_status.CRITICAL_CHECKS_URL: HttpResponse(
                 200, {}, [{"ServiceName": name} for name in critical]
             ),
         }
@@ -123,8 +125,8 @@ def test_the_newest_version_is_by_number_and_not_by_letters() -> None:
         cluster_status.CRITICAL_CHECKS_URL,
     ],
 )
-@pytest.mark.parametrize("answer", ["timeout", Answer(500, {}, "No known Consul servers")])
-def test_a_consul_that_does_not_say(url: str, answer: Answer | str) -> None:
+@pytest.mark.parametrize("answer", ["timeout", HttpResponse(500, {}, "No known Consul servers")])
+def test_a_consul_that_does_not_say(url: str, answer: HttpResponse | str) -> None:
     asked = probes(agent("server1", READY))
     asked.answers[url] = answer
     cluster = cluster_status.read(asked)

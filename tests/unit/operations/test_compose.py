@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.engine import TOKEN
+from nodeagent.diagnose.facts.engine import TOKEN_VARIABLE
 from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.operations import compose
 from tests import programs
 from tests.unit.diagnose.probes import FakeProbes
@@ -52,7 +52,7 @@ JOIN = {
         "Image": "swarm:1.2.9",
         "Entrypoint": ["/swarm"],
         "Cmd": ["join", "--advertise=10.10.0.21:2376", "consul://127.0.0.1:8500"],
-        "Env": [f"{TOKEN}={CANARY}", "PATH=/bin"],
+        "Env": [f"{TOKEN_VARIABLE}={CANARY}", "PATH=/bin"],
     },
     "HostConfig": {**HOST, "Binds": None, "CapAdd": None, "Dns": ["169.254.53.53"]},
 }
@@ -61,9 +61,9 @@ JOIN = {
 def probes(*containers: dict[str, Any]) -> FakeProbes:
     engine = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:/containers"
     listed = [{"Id": container["Name"][1:]} for container in containers]
-    answers: dict[str, Answer | str] = {f"{engine}/json": Answer(200, {}, listed)}
+    answers: dict[str, HttpResponse | str] = {f"{engine}/json": HttpResponse(200, {}, listed)}
     for container in containers:
-        answers[f"{engine}/{container['Name'][1:]}/json"] = Answer(
+        answers[f"{engine}/{container['Name'][1:]}/json"] = HttpResponse(
             200, {}, copy.deepcopy(container)
         )
     return FakeProbes(answers=answers)
@@ -93,7 +93,7 @@ def read_by_compose(text: str, file: Path) -> Any:
         str(file),
         "config",
     ]
-    done = subprocess.run(argv, capture_output=True, text=True, env={TOKEN: "abc"})
+    done = subprocess.run(argv, capture_output=True, text=True, env={TOKEN_VARIABLE: "abc"})
     assert done.returncode == 0, done.stderr
     return yaml.safe_load(done.stdout)["services"]
 
@@ -102,4 +102,4 @@ def test_docker_compose_reads_the_same(tmp_path: Path) -> None:
     text = compose.render(compose.inspect_containers(probes(CONSUL, JOIN)))
     services = read_by_compose(text, tmp_path / "docker-compose.yml")
     assert services["consul"]["command"] == ["agent", "-config-dir=/consul/config"]
-    assert services["swarm-join"]["environment"] == {TOKEN: "abc"}
+    assert services["swarm-join"]["environment"] == {TOKEN_VARIABLE: "abc"}

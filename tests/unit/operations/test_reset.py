@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
-from nodeagent.agent.cloned_disk import BESIDE
+from nodeagent.agent.cloned_disk import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import RefusedError
@@ -38,7 +38,7 @@ def installed(*, resolved: bool = True) -> tuple[Machine, dict[Path, str]]:
     if not resolved:
         machine.files.remove(dns.RESOLV_CONF)
         machine.files.write(dns.RESOLV_CONF, "nameserver 192.0.2.1\n", 0o644)
-        machine.files.remove(dns.STUB)
+        machine.files.remove(dns.STUB_RESOLV_CONF)
     before = dict(machine.files.texts)
     key = Machine(machine.world, spec, machine.name, machine.address).files.texts[paths.SECRETS]
     machine.files.write(paths.SECRETS, key, 0o600)
@@ -61,7 +61,7 @@ def works(machine: Machine) -> None:
 
 
 def left(machine: Machine) -> None:
-    steps = (leave_cluster.leave(without_quorum=True),)
+    steps = (leave_cluster.leave_step(without_quorum=True),)
     assert run_cycle(machine.spec, machine.host, steps, lambda _: None).is_ready
 
 
@@ -118,7 +118,9 @@ def test_of_a_classic_swarm_nothing_is_left(how: str) -> None:
     if how == "left":
         left(machine)
     for location in (Path("/var/lib/docker"), paths.ENGINE_KEY.parent):
-        machine.files.write(location / BESIDE / "1" / "key", "of a disk that was copied", 0o600)
+        machine.files.write(
+            location / QUARANTINE_DIRECTORY_NAME / "1" / "key", "of a disk that was copied", 0o600
+        )
     assert reset(machine.host, lambda _: None).is_ready
     assert_as_before(machine, before)
     assert machine.engine.store == {}

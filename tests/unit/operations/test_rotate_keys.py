@@ -84,14 +84,17 @@ def assert_all_use(world: World, purpose: Purpose, old: ServerSecrets) -> None:
         assert own_secrets.serial == first.serial
         assert own_secrets.authorities == first.authorities
         if isinstance(own_secrets, WorkerSecrets):
-            assert secrets.keys(own_secrets, PKI).gossip == secrets.keys(first, PKI).gossip
-            assert own_secrets.generation == secrets.keys(first, PKI).generation
+            assert (
+                secrets.derive_keys(own_secrets, PKI).gossip
+                == secrets.derive_keys(first, PKI).gossip
+            )
+            assert own_secrets.generation == secrets.derive_keys(first, PKI).generation
         else:
             assert own_secrets == first
         pem = machine.files.texts[paths.CONSUL_CERTIFICATE]
         assert PKI.is_signed(pem, first.authorities[0])
-    assert world.gossip_keys == [key.reveal() for key in secrets.keys(first, PKI).gossip]
-    generation = secrets.keys(first, PKI).generation
+    assert world.gossip_keys == [key.reveal() for key in secrets.derive_keys(first, PKI).gossip]
+    generation = secrets.derive_keys(first, PKI).generation
     ours = [t.description.split() for t in world.tokens.values() if "nodeagent" in t.description]
     assert {fields[1] for fields in ours} == {generation}
     assert ["node", "worker21"] in [fields[2:4] for fields in ours]
@@ -252,7 +255,7 @@ def test_a_node_that_goes_away_after_its_word_is_waited_for_before_the_next_step
     assert len(consul.world.gossip_keys) == 1, "nothing is installed yet"
     worker.boot()
     clock.on_wait = whole
-    old = secrets.keys(kept(world.machines["server11"]), PKI).gossip[0].reveal()
+    old = secrets.derive_keys(kept(world.machines["server11"]), PKI).gossip[0].reveal()
     rotation(world)[0].rotate("gossip")
     assert old not in world.gossip_keys
 
@@ -292,7 +295,7 @@ def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_
     converge(world)
     world.kv.clear()
     world.policies.clear()
-    world.tokens = {acl.ANONYMOUS: World().tokens[acl.ANONYMOUS]}
+    world.tokens = {acl.ANONYMOUS_ACCESSOR: World().tokens[acl.ANONYMOUS_ACCESSOR]}
     servers = [machine for machine in world.machines.values() if machine.spec.is_server]
     for machine in servers:
         machine.consul.load()  # it is started again
@@ -366,7 +369,7 @@ def test_who_began_from_older_secrets_writes_over_none(monkeypatch: pytest.Monke
     assert isinstance(newest, ServerSecrets)
     consul, secrets_key = (
         world.machines["server11"].consul,
-        kv_keys.Keys(make_spec().key_prefix).state,
+        kv_keys.KvKeys(make_spec().key_prefix).server_secrets,
     )
     older_text = secrets.dump(replace(newest, serial=1)).reveal()
     whole, calls = consul.get, itertools.count()
@@ -388,7 +391,7 @@ def test_secrets_that_no_server_knows_are_not_written_over_others() -> None:
     command, _ = rotation(world)
     host = world.machines["server12"].host
     newest = kept(world.machines["server12"])
-    secrets_key = kv_keys.Keys(make_spec().key_prefix).state
+    secrets_key = kv_keys.KvKeys(make_spec().key_prefix).server_secrets
     consul = world.machines["server11"].consul
     whole = consul.transact
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import Answer
+from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.operations import service_list
 from tests.unit.agent.test_status import assert_fits
 from tests.unit.diagnose.probes import FakeProbes
@@ -39,7 +39,7 @@ def instance(
 def probes(**services: list[dict[str, Any]]) -> FakeProbes:
     own = {"consul": [], "nodeagent": ["server"], "docker-engine": [], "swarm-manager": []}
     answers = {
-        f"{service_list.CONSUL_API}/health/service/{name.replace('/', '%2F')}?stale": Answer(
+        f"{service_list.CONSUL_API}/health/service/{name.replace('/', '%2F')}?stale": HttpResponse(
             200, {}, instances
         )
         for name, instances in services.items()
@@ -47,7 +47,7 @@ def probes(**services: list[dict[str, Any]]) -> FakeProbes:
     names = {**own, **{key: [] for key in services}}
     return FakeProbes(
         answers={
-            f"{service_list.CONSUL_API}/catalog/services?stale": Answer(200, {}, names),
+            f"{service_list.CONSUL_API}/catalog/services?stale": HttpResponse(200, {}, names),
             **answers,
         }
     )
@@ -78,7 +78,7 @@ def test_services_of_all_nodes_in_one_table() -> None:
         )
     )
     assert_fits(listed, "services.schema.json")
-    text = service_list.text(listed, 80)
+    text = service_list.format_table(listed, 80)
     assert max(map(len, text.splitlines())) <= 80
     assert_golden("services.txt", text)
     assert_golden("services.json", json.dumps(listed, indent=2) + "\n")
@@ -87,7 +87,7 @@ def test_services_of_all_nodes_in_one_table() -> None:
 def test_a_cluster_without_any_says_so() -> None:
     listed = service_list.read(probes())
     assert_fits(listed, "services.schema.json")
-    assert service_list.text(listed, 80).startswith("no container publishes a port")
+    assert service_list.format_table(listed, 80).startswith("no container publishes a port")
 
 
 @pytest.mark.parametrize("status", [301, 400])
@@ -96,17 +96,17 @@ def test_a_name_that_consul_cannot_be_asked_for_hides_no_other(status: int) -> N
     name = "shop//web\x1b[2J"
     answers = probes(**{"web": [instance(21, 80)], name: []})
     refused = f"{service_list.CONSUL_API}/health/service/shop%2F%2Fweb%1B%5B2J?stale"
-    answers.answers[refused] = Answer(status, {}, "Moved Permanently")
+    answers.answers[refused] = HttpResponse(status, {}, "Moved Permanently")
     listed = service_list.read(answers)
     assert_fits(listed, "services.schema.json")
-    assert service_list.text(listed, 80).splitlines() == [
+    assert service_list.format_table(listed, 80).splitlines() == [
         "  !!  shop//web[2J: nobody finds a service of this name",
         "  ok  web  10.10.0.21:80          worker21",
     ]
 
 
 def test_without_consul_there_is_no_answer() -> None:
-    refusal = Answer(500, {}, "No cluster leader")
+    refusal = HttpResponse(500, {}, "No cluster leader")
     silent = probes()
     silent.answers[f"{service_list.CONSUL_API}/catalog/services?stale"] = refusal
     with pytest.raises(HostError, match="500 No cluster leader"):

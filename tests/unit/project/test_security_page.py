@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.model import OWN_SERVICES
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records import kv_keys, swarm_record
 from nodeagent.steps.swarm import mode, saved_labels
@@ -24,16 +24,16 @@ NODE, OTHER = "worker21", "worker22"
 
 def every_key() -> Iterator[str]:
     """Each key of the cluster's record, for the node if it is one for nodes."""
-    keys = kv_keys.Keys(SPEC.key_prefix)
-    for name, member in inspect.getmembers(kv_keys.Keys):
+    keys = kv_keys.KvKeys(SPEC.key_prefix)
+    for name, member in inspect.getmembers(kv_keys.KvKeys):
         if name.startswith("_") or name in ("prefix", "readable", "releases", "node_prefix"):
             continue
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
-    yield from vars(swarm_record.Keys.of(SPEC)).values()
+    yield from vars(swarm_record.SwarmKeys.from_spec(SPEC)).values()
     yield from (
-        saved_labels.key(SPEC, NODE),
-        saved_labels.standing_key(SPEC, NODE),
-        mode.agreed_key(SPEC),
+        saved_labels.labels_key(SPEC, NODE),
+        saved_labels.removal_status_key(SPEC, NODE),
+        mode.cluster_mode_key(SPEC),
     )
 
 
@@ -42,7 +42,7 @@ def writers(resource: str) -> str:
     rules = {
         "that node": acl.node_policy(SPEC, NODE).rules + acl.containers_policy(SPEC).rules,
         "another": acl.node_policy(SPEC, OTHER).rules + acl.containers_policy(SPEC).rules,
-        "whoever has workers' user-data": acl.policies(SPEC)[1].rules,
+        "whoever has workers' user-data": acl.cluster_policies(SPEC)[1].rules,
         "all Engines of a classic Swarm": acl.engine_policy(SPEC, NODE, is_server=False).rules,
     }
     allowed = [who for who, granted in rules.items() if is_allowed(granted, resource, "write")]
@@ -74,7 +74,7 @@ def test_who_can_write_below_docker(key: str) -> None:
     assert writers(f"key:docker/{key}") == "all Engines of a classic Swarm"
 
 
-@pytest.mark.parametrize("service", [*OWN_SERVICES, "shop"])
+@pytest.mark.parametrize("service", [*RESERVED_SERVICE_NAMES, "shop"])
 def test_who_can_register_a_service(service: str) -> None:
     expected = documented_writers().get(service, documented_writers()["all other services"])
     assert writers(f"service:{service}") == expected

@@ -30,20 +30,20 @@ class FakeManager:
         self.world.run_classic_swarm()
         primary = ""
         is_primary = False
-        lock = self.world.kv.get(membership.LEADER)
+        lock = self.world.kv.get(membership.LEADER_KEY)
         if lock is not None and lock.session:
             primary = lock.value
             is_primary = lock.session == server.system_engine.manager_session
         nodes = {}
         engines = {f"{machine.address}:2376": machine.engine for machine in self._machines()}
         for key in self.world.kv:
-            node = key.removeprefix(membership.NODES)
+            node = key.removeprefix(membership.NODES_PREFIX)
             if node in engines:
                 is_healthy = engines[node].is_open_for(manager_tls)
                 nodes[node] = "Healthy" if is_healthy else "Pending"
         return ManagerInfo("primary" if is_primary else "replica", primary, nodes)
 
-    def introduce(self, some: str, other: str) -> None:
+    def merge_gossip(self, some: str, other: str) -> None:
         """Have all that either Engine knows know one another."""
         engines = {machine.address: machine.engine for machine in self._machines()}
         if not (engines[some].store and engines[other].store):
@@ -60,7 +60,7 @@ class FakeManager:
         machine = next((known for known in self._machines() if known.address == address), None)
         if machine is None or machine.is_off:
             return None
-        return machine if machine.system_engine.has_running(membership.MANAGER) else None
+        return machine if machine.system_engine.has_running(membership.MANAGER_CONTAINER) else None
 
     def _require_trust(self, address: str, manager_tls: tuple[str, str]) -> None:
         """Raise HostError unless this machine and the manager accept each other's certificates."""

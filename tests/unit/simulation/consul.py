@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent import paths
-from nodeagent.errors import Denied, HostError, Secret
+from nodeagent.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.model import (
-    CONTAINER_DIGEST,
+    DEFINITION_DIGEST_KEY,
     SERVICE_ID_PREFIX,
     ConsulSelf,
     Entry,
@@ -27,13 +27,13 @@ from nodeagent.machine.model import (
     Policy,
     Raft,
     RaftPeer,
-    Registered,
+    RegisteredContainer,
     Service,
     Token,
 )
-from nodeagent.operations.recover.recovery_changes import PEERS
+from nodeagent.operations.recover.recovery_changes import PEERS_JSON
 from nodeagent.steps.classic import membership
-from nodeagent.steps.consul.acl import MANAGEMENT
+from nodeagent.steps.consul.acl import MANAGEMENT_POLICY
 from tests.unit.simulation.certificates import PKI, is_trusted
 from tests.unit.simulation.consul_access import Rules, is_allowed
 
@@ -109,7 +109,7 @@ class FakeConsul:
 
     def recover_from_peers_file(self) -> None:
         """Become the only voter if `peers.json` says so, as a server does when it starts."""
-        peers = self.machine.files.read(PEERS)
+        peers = self.machine.files.read(PEERS_JSON)
         if peers is None or not self.is_server:
             return
         [only_peer] = json.loads(peers)
@@ -118,7 +118,7 @@ class FakeConsul:
             "address": f"{self.machine.address}:8300",
             "non_voter": False,
         }
-        self.machine.files.remove(PEERS)
+        self.machine.files.remove(PEERS_JSON)
         self.world.voters = {self.machine.name}
 
     def reload(self) -> None:
@@ -161,7 +161,7 @@ class FakeConsul:
             if not self.machine.given_spec.is_server and not is_cached:
                 self.unknown_since[token] = now
             raise HostError("ask", "Consul", "403 ACL not found")
-        if MANAGEMENT in known[0].policies:
+        if MANAGEMENT_POLICY in known[0].policies:
             return None
         policies = [self.world.policies[name] for name in known[0].policies]
         return tuple(rule for policy in policies for rule in policy.rules)
@@ -195,7 +195,7 @@ class FakeConsul:
         if not self.machine.given_spec.is_secured:
             return
         if self.token_in_file("recovery") != self.loaded_tokens.get("agent_master"):
-            raise Denied("ask", "Consul", "403 Permission denied")
+            raise AccessDenied("ask", "Consul", "403 Permission denied")
 
     def _require(self, resource: str, level: str) -> None:
         if not is_allowed(self._own_rules(), resource, level):
@@ -239,7 +239,7 @@ class FakeConsul:
     def put_token(self, token: Token) -> None:
         self._require_management()
         operation = f"set the token for {token.description} of"
-        if set(token.policies) - {*self.world.policies, MANAGEMENT}:
+        if set(token.policies) - {*self.world.policies, MANAGEMENT_POLICY}:
             raise HostError(operation, "Consul", "500 No such ACL policy")
         for other in self.world.tokens.values():
             if token.secret and other.accessor != token.accessor and other.secret == token.secret:
@@ -356,17 +356,17 @@ class FakeConsul:
         ]
         return Raft(2, len(self.world.kv), tuple(peers))
 
-    def is_open(self, address: str) -> bool:
+    def is_rpc_port_open(self, address: str) -> bool:
         return any(
             machine.consul_is_up and machine.given_spec.is_server
             for machine in self.world.machines.values()
             if machine.address == address
         )
 
-    def knock(self, address: str) -> str:
+    def probe_gossip(self, address: str) -> str:
         return ""
 
-    def greet(self, address: str, name: str) -> str:
+    def probe_tls(self, address: str, name: str) -> str:
         servers = {
             machine.address: machine
             for machine in self.world.machines.values()
@@ -427,7 +427,7 @@ class FakeConsul:
                     by_node[machine.name] = registered
         return by_node
 
-    def passing(self, service: str) -> frozenset[str]:
+    def passing_nodes(self, service: str) -> frozenset[str]:
         registered_on = self.registrations(service)
         names = set()
         for machine in self.world.machines.values():
@@ -458,7 +458,7 @@ class FakeConsul:
         if not service.tcp:
             return self.vouched.get(service.id, "passing") == "passing"
         if service.port == paths.CLASSIC_MANAGER_PORT:
-            return self.machine.system_engine.has_running(membership.MANAGER)
+            return self.machine.system_engine.has_running(membership.MANAGER_CONTAINER)
         return self.machine.engine_is_up
 
     def services(self) -> Mapping[str, Service]:
@@ -485,14 +485,14 @@ class FakeConsul:
         self.machine.files.remove(_SERVICES / service_id)
         self.vouched.pop(service_id, None)
 
-    def container_services(self) -> Mapping[str, Registered]:
+    def container_services(self) -> Mapping[str, RegisteredContainer]:
         rules = self._own_rules()
         services = {}
         for service_id, definition in self.containers.items():
             if is_allowed(rules, f"service:{definition['Name']}", "read"):
                 statuses = [check.get("Status", "critical") for check in definition["Checks"]]
-                digest = definition["Meta"][CONTAINER_DIGEST]
-                services[service_id] = Registered(digest, "critical" in statuses)
+                digest = definition["Meta"][DEFINITION_DIGEST_KEY]
+                services[service_id] = RegisteredContainer(digest, "critical" in statuses)
         return services
 
     def register_container(self, definition: JsonObject) -> None:

@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine import dockerd_flags
-from nodeagent.machine.model import EngineInfo, JsonObject, LogSettings, SwarmInfo, SwarmNode, Word
+from nodeagent.machine.model import (
+    CommandWord,
+    EngineInfo,
+    JsonObject,
+    LogSettings,
+    SwarmInfo,
+    SwarmNode,
+)
 from nodeagent.machine.published_containers import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 from nodeagent.spec import engine_options
@@ -47,7 +54,7 @@ class FakeProgram:
     def has_consul(self) -> bool:
         return self.is_with_consul
 
-    def refusal(self, options: Path, command: tuple[Word, ...]) -> str:
+    def validation_error(self, options: Path, command: tuple[CommandWord, ...]) -> str:
         self.asked += 1
         text = self.machine.files.read(options) or ""
         errors = [error for piece, error in self.refused_options.items() if piece in text]
@@ -92,7 +99,7 @@ class FakeEngine:
         options = {"log-driver": "json-file", "live-restore": False, "labels": [], "debug": False}
         for name in options.keys() - self.hidden_options:
             options[name] = configured.get(name, options[name])
-        for name in engine_options.STORE:
+        for name in engine_options.CLUSTER_STORE_OPTIONS:
             options[name] = self.store.get(name, "")
         version = self.machine.program.installed_version
         return EngineInfo(version, options, self._swarm_info(), self.own_name or self.machine.name)
@@ -111,7 +118,9 @@ class FakeEngine:
         configured = json.loads(self.runs_with or "{}")
         if is_start or not self.store:
             self.store = {
-                name: configured[name] for name in engine_options.STORE if name in configured
+                name: configured[name]
+                for name in engine_options.CLUSTER_STORE_OPTIONS
+                if name in configured
             }
 
     def start_error(self) -> str:
@@ -119,8 +128,8 @@ class FakeEngine:
         configured = json.loads(self.machine.files.read(paths.DAEMON_JSON) or "{}")
         if "cluster-store" not in configured:
             return ""
-        version = dockerd_flags.version_of(self.machine.program.installed_version)
-        if version >= engine_options.CLASSIC_BEFORE:
+        version = dockerd_flags.major_minor(self.machine.program.installed_version)
+        if version >= engine_options.CLUSTER_STORE_REMOVED_IN:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():
             return "discovery initialization failed (discovery service not supported)"
@@ -141,7 +150,7 @@ class FakeEngine:
         self._require_running()
         return self.logs
 
-    def stranded(self) -> Mapping[str, str]:
+    def container_start_errors(self) -> Mapping[str, str]:
         self._require_running()
         return dict(self.start_errors)
 
@@ -284,7 +293,7 @@ class FakeEngine:
             labels=dict(swarm.node_labels.get(name, {})),
         )
 
-    def swarm_ingress(self) -> Mapping[str, str]:
+    def swarm_ingress_options(self) -> Mapping[str, str]:
         return self.ingress
 
     def swarm_replace_ingress(self, options: Mapping[str, str]) -> None:
@@ -297,22 +306,22 @@ class FakeEngine:
         members = [self.node_in(swarm, name, leader) for name in names]
         return (*members, *swarm.departed)
 
-    def swarm_published(self) -> tuple[RunningContainer, ...]:
+    def swarm_ingress_services(self) -> tuple[RunningContainer, ...]:
         return self._require_manager().published
 
     def _node_with_id(self, node_id: str) -> SwarmNode | None:
         return next((node for node in self.swarm_nodes() if node.id == node_id), None)
 
-    def swarm_lacking(self) -> int:
+    def swarm_missing_task_count(self) -> int:
         return self._require_manager().lacking
 
-    def swarm_tasks(self, node_id: str) -> int:
+    def swarm_active_task_count(self, node_id: str) -> int:
         swarm = self._require_manager()
         names = [node.name for node in self.swarm_nodes() if node.id == node_id]
         counted = sum(swarm.tasks.get(name, 0) for name in names)
         return counted + len(swarm.orchestrator.on_node(node_id))
 
-    def swarm_change(
+    def swarm_update_node(
         self,
         node_id: str,
         *,
@@ -352,7 +361,7 @@ class FakeEngine:
             if not swarm.is_slow:
                 swarm.tasks.pop(name, None)
 
-    def swarm_set(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
+    def swarm_set_node(self, node: SwarmNode, availability: str, labels: Mapping[str, str]) -> None:
         swarm = self._require_manager()
         now = self._node_with_id(node.id)
         if now is None or (now.availability, now.labels) != (node.availability, node.labels):
@@ -373,7 +382,7 @@ class FakeEngine:
     def swarm_attached_nodes(self) -> frozenset[str]:
         return frozenset(self._require_manager().orchestrator.attached_nodes)
 
-    def swarm_tasks_of_lacking(self) -> dict[str, tuple[SwarmTask, ...]]:
+    def swarm_degraded_service_tasks(self) -> dict[str, tuple[SwarmTask, ...]]:
         orchestrator = self._require_manager().orchestrator
         return {
             name: tuple(task for task in orchestrator.tasks if task.service_id == name)
@@ -382,7 +391,7 @@ class FakeEngine:
             < service.spec["Mode"].get("Replicated", {}).get("Replicas", 0)
         }
 
-    def swarm_update(self, service: SwarmService, spec: JsonObject | None) -> str:
+    def swarm_update_service(self, service: SwarmService, spec: JsonObject | None) -> str:
         return self._require_manager().orchestrator.update(service, spec, self.swarm_nodes())
 
     def has_tasks(self) -> bool:
@@ -399,7 +408,7 @@ class FakeEngine:
             swarm.workers.add(name)
         self.world.machines[name].engine._write_membership()
 
-    def swarm_remove(self, node_id: str) -> None:
+    def swarm_remove_node(self, node_id: str) -> None:
         swarm = self._require_manager()
         node = self._node_with_id(node_id)
         if node is None:
@@ -411,7 +420,7 @@ class FakeEngine:
         else:
             swarm.workers.discard(node.name)
 
-    def swarm_force_new(self, address: str) -> None:
+    def swarm_force_new_cluster(self, address: str) -> None:
         swarm = self._require_manager(needs_leader=False)
         own_name = self.machine.name
         for name in sorted(swarm.managers - {own_name}):
@@ -434,7 +443,7 @@ class FakeEngine:
     def swarm_rotate_tokens(self) -> None:
         self._require_manager().rotations += 1
 
-    def swarm_is_bare(self) -> bool:
+    def swarm_is_empty(self) -> bool:
         swarm = self._require_manager()
         return not swarm.services and swarm.nodes == 1
 

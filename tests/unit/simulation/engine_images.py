@@ -28,4 +28,4 @@ class FakeEngineImages:
         )
 
     def remove(self, image: StoredImage) -> None:
-        self.images = [other for other in self.images if other != image or other.is_held]
+        self.images = [other for other in self.images if other != image or other.is_in_use]

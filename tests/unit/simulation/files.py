@@ -154,13 +154,13 @@ class FakeFiles:
         finally:
             self.held.discard(path)
 
-    def is_held(self, path: Path) -> bool:
+    def is_locked(self, path: Path) -> bool:
         return path in self.held
 
     def watch_lock(self, path: Path, wake: Callable[[], None]) -> None:
         pass
 
-    def enter(self, root: Path) -> None:
+    def chroot(self, root: Path) -> None:
         if not self._is_directory(root):
             raise HostError("chroot into", root, "No such file or directory")
         inside = [path for path in self.texts if root in path.parents]

@@ -57,13 +57,13 @@ class Machine:
             {
                 paths.MACHINE_ID: f"machine-id-of-{name}\n",
                 paths.INSTANCE_ID: f"instance-of-{name}\n",
-                dns.STUB: RESOLVED_STUB,
+                dns.STUB_RESOLV_CONF: RESOLVED_STUB,
                 dns.NSSWITCH: "passwd: files\nhosts: files dns\n",
                 CGROUP / "cgroup.controllers": "cpu memory pids\n",
                 SWAP_V2: "max\n",
             }
         )
-        self.files.link(dns.RESOLV_CONF, dns.STUB)
+        self.files.link(dns.RESOLV_CONF, dns.STUB_RESOLV_CONF)
         if spec.is_secured:
             own_secrets = server_secrets() if spec.is_server else worker_secrets()
             self.files.write(paths.SECRETS, secrets.dump(own_secrets).reveal(), 0o600)
@@ -102,7 +102,7 @@ class Machine:
     @property
     def spec(self) -> NodeSpec:
         """The spec as the agent would have it now, with what runs Consul."""
-        return NodeSpec(consul_runtime.choose(self.given_spec, self.host))
+        return NodeSpec(consul_runtime.resolve_runtime(self.given_spec, self.host))
 
     @spec.setter
     def spec(self, spec: NodeSpec) -> None:
@@ -129,7 +129,7 @@ class Machine:
         unit = self.systemd.units[paths.CONSUL_UNIT]
         if not unit.is_active:
             self.system_engine.end("consul")
-        elif self.files.exists(paths.CONSUL_MAY_END):
+        elif self.files.exists(paths.CONSUL_NO_RESTART_DROP_IN):
             self.systemd.units[paths.CONSUL_UNIT] = replace(unit, active="inactive")
         else:
             self.start_consul()
@@ -180,9 +180,9 @@ class Machine:
     def boot(self) -> None:
         """Start all enabled units. A unit may fail to start."""
         self.is_off = False
-        self.systemd.reload()
-        if self.systemd.units[dns.RESOLVED].load == "loaded":
-            self.files.texts[dns.STUB] = RESOLVED_STUB
+        self.systemd.daemon_reload()
+        if self.systemd.units[dns.RESOLVED_UNIT].load == "loaded":
+            self.files.texts[dns.STUB_RESOLV_CONF] = RESOLVED_STUB
         enabled = {name for name, unit in self.systemd.units.items() if unit.enabled == "enabled"}
         for name in self._units_in_boot_order():
             if name in enabled:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Droplet, Interface, Listener, Rule
-from nodeagent.steps.consul.acl import ANONYMOUS
+from nodeagent.steps.consul.acl import ANONYMOUS_ACCESSOR
 from nodeagent.steps.node import dns
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class FakeNetwork:
     def rules(self) -> tuple[Rule, ...]:
         return (*self.guard_rules, *self.dns_rules)
 
-    def reaches(self, endpoint: str) -> bool:
+    def can_connect(self, endpoint: str) -> bool:
         """Know Consul's 8301, the Swarm managers' 2377, and endpoints that a test has opened."""
         address, _, port = endpoint.partition(":")
         machines = [
@@ -78,7 +78,7 @@ class FakeNetwork:
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
         self.knocked_at.update(addresses if keys else ())
 
-    def cut(self, address: str, port: int) -> None:
+    def kill_connections(self, address: str, port: int) -> None:
         assert port == paths.SWARM_MANAGER_PORT
         for swarm in self.machine.world.swarms.values():
             for machine in self.machine.world.machines.values():
@@ -103,7 +103,7 @@ class FakeResolver:
         self.domains: tuple[str, ...] = ()  # those that systemd-resolved sends to Consul
 
     def consul_servers(self, domain: str) -> tuple[str, ...]:
-        anonymous = self.machine.world.tokens[ANONYMOUS]
+        anonymous = self.machine.world.tokens[ANONYMOUS_ACCESSOR]
         if self.machine.given_spec.is_secured and not anonymous.policies:
             return ()  # Consul says NXDOMAIN to those who may see nothing
         return tuple(
@@ -115,8 +115,8 @@ class FakeResolver:
     def addresses(self, name: str) -> tuple[str, ...]:
         return self.names.get(name, ())
 
-    def routed(self, interface: str) -> tuple[str, ...]:
-        if not self.machine.systemd.units[dns.RESOLVED].is_active:
+    def routing_domains(self, interface: str) -> tuple[str, ...]:
+        if not self.machine.systemd.units[dns.RESOLVED_UNIT].is_active:
             raise HostError("ask", "systemd-resolved", "it is not running")
         return self.domains if interface == dns.INTERFACE else ()
 

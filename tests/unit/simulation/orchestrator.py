@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from nodeagent.machine.consul_api import section
+from nodeagent.machine.consul_api import nested_object
 from nodeagent.machine.model import JsonObject, SwarmNode
-from nodeagent.machine.swarm_services import SwarmService, SwarmTask, endpoint_of
+from nodeagent.machine.swarm_services import SwarmService, SwarmTask, endpoint_settings
 
 Nodes = Sequence[SwarmNode]
 
@@ -85,7 +85,7 @@ class Orchestrator:
         if service.version != seen.version:
             return ""
         self.updates[service.id] += 1
-        container = section(spec or service.spec, "TaskTemplate", "ContainerSpec")
+        container = nested_object(spec or service.spec, "TaskTemplate", "ContainerSpec")
         for secret in container.get("Secrets", ()):
             if secret["SecretName"] in self.removed_secrets:
                 return f"secret not found: {secret['SecretName']}"
@@ -137,7 +137,7 @@ class Orchestrator:
 
     def _start(self, name: str, slot: int) -> Task:
         spec, id_ = self.services[name].spec, len(self.tasks)
-        mode, ports = endpoint_of(spec)
+        mode, ports = endpoint_settings(spec)
         task = Task(
             name,
             slot,
@@ -189,7 +189,7 @@ class Orchestrator:
         self._set(name, update="rollback_completed" if service.is_rolled_back else "completed")
 
     def _schedule(self, task: Task, nodes: Nodes) -> None:
-        platforms = section(task.spec, "Placement").get("Platforms") or [{"OS": "linux"}]
+        platforms = nested_object(task.spec, "Placement").get("Platforms") or [{"OS": "linux"}]
         candidates = []
         for node in nodes:
             is_usable = (node.state, node.availability) == ("ready", "active")
@@ -238,7 +238,7 @@ class Orchestrator:
 
 def _matches(template: JsonObject, node: SwarmNode) -> bool:
     """Whether a node meets the constraints; of an Engine's labels, `id` is the node's id here."""
-    for constraint in section(template, "Placement").get("Constraints", ()):
+    for constraint in nested_object(template, "Placement").get("Constraints", ()):
         if ("==" in constraint) != (constraint.rpartition("=")[2].strip() == node.id):
             return False
     return True
@@ -249,7 +249,7 @@ def _is_dirty(service: SwarmService, task: Task, nodes: Nodes) -> bool:
     wanted = {"ForceUpdate": 0, "Placement": None, **service.spec["TaskTemplate"]}
     present = {"ForceUpdate": 0, "Placement": None, **task.spec}
     if wanted == present:
-        return task.endpoint != endpoint_of(service.spec)
+        return task.endpoint != endpoint_settings(service.spec)
     if {**wanted, "Placement": None} != {**present, "Placement": None}:
         return True
     return not any(node.id == task.node_id and _matches(wanted, node) for node in nodes)

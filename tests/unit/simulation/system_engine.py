@@ -114,7 +114,7 @@ class FakeSystemEngine:
         self.start_process(container.name)
         self.runs += 1
 
-    def is_outdated(self, name: str) -> bool:
+    def has_outdated_image(self, name: str) -> bool:
         self._require_container("compare", name)
         return name in self.outdated
 
@@ -130,7 +130,7 @@ class FakeSystemEngine:
         self.containers[name] = replace(self.containers[name], status="running")
         self.start_process(name)
 
-    def let_end(self, name: str) -> None:
+    def disable_restart_policy(self, name: str) -> None:
         self._require_container("change", name)
         self.not_restarted.add(name)
 
@@ -174,7 +174,7 @@ class FakeSystemEngine:
         self.lives[name] += 1
         if name == "consul":
             self.machine.start_consul()
-        elif name == membership.MANAGER:
+        elif name == membership.MANAGER_CONTAINER:
             files = self.machine.files.texts
             self.manager_session = ""
             self.manager_tls = (files[paths.ENGINE_CERTIFICATE], files[paths.ENGINE_AUTHORITIES])
@@ -187,11 +187,13 @@ class FakeSystemEngine:
         """
         address = self.machine.address
         engine = f"{address}:2376"
-        session = self._lock(membership.JOIN, f"{membership.NODES}{engine}", engine)
+        session = self._lock(
+            membership.JOIN_CONTAINER, f"{membership.NODES_PREFIX}{engine}", engine
+        )
         if session:
             self.machine.world.deleting_sessions.add(session)
         manager = f"{address}:{paths.CLASSIC_MANAGER_PORT}"
-        session = self._lock(membership.MANAGER, membership.LEADER, manager)
+        session = self._lock(membership.MANAGER_CONTAINER, membership.LEADER_KEY, manager)
         if session:
             self.manager_session = session
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from nodeagent import paths
 from nodeagent.agent import cloned_disk, wait_for_cluster_store
 from nodeagent.errors import HostError
-from nodeagent.features.updates.job import Updating
+from nodeagent.features.updates.job import UpdateJob
 from nodeagent.machine.model import Mount, Rule, Unit
 from nodeagent.steps.node import dns, metadata_block
 from tests.unit.simulation.certificates import PKI, is_trusted
@@ -50,7 +50,7 @@ class FakeSystemd:
             paths.UPDATE_UNIT: Unit("loaded", "inactive", "", "static"),
             paths.DNS_UNIT: Unit("loaded", "inactive", "", "disabled"),
             paths.AGENT_UNIT: Unit("loaded", "active", "run-0", "enabled"),
-            dns.RESOLVED: Unit("loaded", "active", "run-0", "enabled"),
+            dns.RESOLVED_UNIT: Unit("loaded", "active", "run-0", "enabled"),
             paths.IDENTITY_UNIT: Unit("loaded", "inactive", "", "enabled"),
         }
         self.loaded_units: dict[Path, str] = {}  # unit files as the last `reload` has read them
@@ -72,12 +72,12 @@ class FakeSystemd:
     def unit(self, name: str) -> Unit:
         return self.units.get(name, Unit("not-found", "inactive"))
 
-    def look(self, *names: str) -> Mapping[str, Unit]:
+    def show_units(self, *names: str) -> Mapping[str, Unit]:
         return {name: self.unit(name) for name in names}
 
     def mounts(self, *paths: Path) -> Mapping[Path, tuple[Mount, ...]]:
         return {
-            path: tuple(disk for disk in self.disks if path.is_relative_to(disk.place))
+            path: tuple(disk for disk in self.disks if path.is_relative_to(disk.mount_point))
             for path in paths
         }
 
@@ -101,7 +101,7 @@ class FakeSystemd:
         invocation = f"run-{next(self.machine.world.ids)}"
         self.machine.clock.t += 0.01
         now_s = self.machine.clock.t
-        unit = replace(unit, began_s=now_s, process_s=now_s, invocation=invocation)
+        unit = replace(unit, started_at_s=now_s, main_started_at_s=now_s, invocation=invocation)
         is_failing = name in self.failing_units
         if name == paths.ENGINE_UNIT:
             if paths.ENGINE_DROP_IN in self.loaded_units:
@@ -123,18 +123,18 @@ class FakeSystemd:
         if not all(disk.is_mounted for disk in self.mounts(paths.CONSUL_DATA)[paths.CONSUL_DATA]):
             raise HostError("run systemctl start for", name, "A dependency job failed")
 
-    def begin(self, name: str) -> None:
+    def start_no_block(self, name: str) -> None:
         with contextlib.suppress(HostError):
             self.start(name)
 
-    def start_soon(self, name: str) -> None:
+    def restart_no_block(self, name: str) -> None:
         with contextlib.suppress(HostError):
             self.restart(name)
 
     def restart(self, name: str) -> None:
         self.stop(name)
         self.start(name)
-        if name != dns.RESOLVED:
+        if name != dns.RESOLVED_UNIT:
             self.restarts += 1
 
     def stop(self, name: str) -> None:
@@ -148,7 +148,7 @@ class FakeSystemd:
             self.machine.network.has_dns_address = False
             self.machine.network.dns_rules = ()
             self.machine.resolver.domains = ()
-        elif name == dns.RESOLVED:
+        elif name == dns.RESOLVED_UNIT:
             self.machine.network.is_resolved_listening = False
 
     # What a unit's program does once it has started.
@@ -168,11 +168,11 @@ class FakeSystemd:
         elif name == paths.METADATA_BLOCK_UNIT:
             self.machine.network.guard_rules = metadata_block.ROUTING_RULES
         elif name == paths.UPDATE_UNIT:
-            Updating(self.machine.spec, self.machine.host, self.machine.updater).run()
+            UpdateJob(self.machine.spec, self.machine.host, self.machine.updater).run()
         elif name == paths.DNS_UNIT:
             self._set_up_dns()
-        elif name == dns.RESOLVED:
-            is_told_to_listen = self.machine.files.exists(dns.DROP_IN)
+        elif name == dns.RESOLVED_UNIT:
+            is_told_to_listen = self.machine.files.exists(dns.RESOLVED_DROP_IN)
             is_port_free = not self.machine.network.other_dns_listeners
             self.machine.network.is_resolved_listening = is_told_to_listen and is_port_free
 
@@ -274,10 +274,10 @@ class FakeSystemd:
         self.stop(name)
         self._set_at_boot("disable", name)
 
-    def forget_at_boot(self, name: str) -> None:
+    def disable_without_stop(self, name: str) -> None:
         self._set_at_boot("disable", name)
 
-    def reload(self) -> None:
+    def daemon_reload(self) -> None:
         for path in (paths.ENGINE_DROP_IN, paths.ENGINE_PORT_SOCKET):
             self.loaded_units.pop(path, None)
             text = self.machine.files.read(path)

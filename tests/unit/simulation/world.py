@@ -13,7 +13,11 @@ from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Entry, Policy, Token
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul.acl import ANONYMOUS, MANAGEMENT, MASTER
+from nodeagent.steps.consul.acl import (
+    ANONYMOUS_ACCESSOR,
+    MANAGEMENT_POLICY,
+    MASTER_TOKEN_DESCRIPTIONS,
+)
 from tests.unit.simulation.certificates import PKI
 from tests.unit.simulation.machine import Machine
 from tests.unit.simulation.swarm import Swarm
@@ -45,7 +49,9 @@ class World:
         self.deleting_sessions: set[str] = set()  # their keys are deleted when they end
         # Consul's access control.
         self.policies: dict[str, Policy] = {}  # by name
-        self.tokens: dict[str, Token] = {ANONYMOUS: Token(ANONYMOUS, (), "Anonymous Token")}
+        self.tokens: dict[str, Token] = {
+            ANONYMOUS_ACCESSOR: Token(ANONYMOUS_ACCESSOR, (), "Anonymous Token")
+        }
         self.gossip_keys: list[str] = []  # the first one is in use
         # Consul's members and its quorum.
         self.left_consul: set[str] = set()  # nodes that left, or were made to
@@ -178,7 +184,9 @@ class World:
         if not secret.reveal() or any(token.secret == secret for token in self.tokens.values()):
             return
         accessor = str(uuid.uuid5(uuid.NAMESPACE_OID, str(next(self.ids))))
-        self.tokens[accessor] = Token(accessor, (MANAGEMENT,), MASTER[0], secret)
+        self.tokens[accessor] = Token(
+            accessor, (MANAGEMENT_POLICY,), MASTER_TOKEN_DESCRIPTIONS[0], secret
+        )
 
     def open_session(self, node: str) -> str:
         """Return the id of a new session."""

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from nodeagent.machine.model import Interface
-from nodeagent.spec.address import NoAddress, cluster_address, kept_address
+from nodeagent.spec.address import NoAddress, cluster_address, pinned_address
 
 LO = Interface("lo", "127.0.0.1/8")
 PUBLIC = Interface("eth0", "203.0.113.7/24")
@@ -142,12 +142,12 @@ def test_a_node_keeps_its_address_for_as_long_as_it_has_it(
     kept: str,
 ) -> None:
     identity = None if recorded is None else json.dumps({"address": recorded})
-    assert kept_address(spec_address, interfaces, identity, is_member=is_member) == kept
+    assert pinned_address(spec_address, interfaces, identity, is_member=is_member) == kept
 
 
 @pytest.mark.parametrize("identity", ["", "{,}", "[]", "7", '{"cluster": "demo"}'])
 def test_a_record_without_an_address_keeps_none(identity: str) -> None:
-    assert kept_address(NET, ALL, identity, is_member=True) == NET
+    assert pinned_address(NET, ALL, identity, is_member=True) == NET
 
 
 def test_of_two_interfaces_both_are_named() -> None:

@@ -26,5 +26,7 @@ from nodeagent.spec import daemon_json_rules
     ],
 )
 def test_networks_that_are_none_are_named(options: dict[str, Any], expected: str) -> None:
-    reason, _ = daemon_json_rules.refusal(options, "26.1.5", has_consul=False, is_classic=False)
+    reason, _ = daemon_json_rules.problem_and_fix(
+        options, "26.1.5", has_consul=False, is_classic=False
+    )
     assert reason == expected

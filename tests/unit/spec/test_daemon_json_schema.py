@@ -10,11 +10,11 @@ import pytest
 from nodeagent.errors import SpecError
 from nodeagent.spec import engine_options
 from nodeagent.spec.daemon_json_schema import (
+    ADDED_IN,
     KEY_BY_FLAG,
     KEYS_OF_SEVERAL_TYPES,
-    SINCE,
-    TYPE_OF,
-    UNTIL,
+    REMOVED_IN,
+    TYPE_BY_KEY,
 )
 from nodeagent.spec.spec import Cluster, dump, parse
 
@@ -100,6 +100,6 @@ def test_a_mistake_is_named_where_there_is_no_engine_to_ask(
 
 
 def test_the_tables_agree() -> None:
-    known = {*TYPE_OF, *KEYS_OF_SEVERAL_TYPES}
-    assert {*SINCE, *UNTIL, *KEY_BY_FLAG.values()} <= known
+    known = {*TYPE_BY_KEY, *KEYS_OF_SEVERAL_TYPES}
+    assert {*ADDED_IN, *REMOVED_IN, *KEY_BY_FLAG.values()} <= known
     assert not {*KEY_BY_FLAG} & known

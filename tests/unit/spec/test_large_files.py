@@ -20,7 +20,7 @@ MAX_LENGTH = 300  # characters of what is wrong
 
 def options(text: str) -> str:
     """Return what is wrong with this text of daemon.json, or ""; diagnose reads it, too."""
-    engine_config.decoded(text)
+    engine_config.parse_daemon_json(text)
     try:
         engine_options.parse(text)
     except ValueError as error:

@@ -137,4 +137,8 @@ def test_a_second_interface_that_comes_before_the_node_is_a_member_is_named(
 
 
 def _recorded(machine: Machine) -> str:
-    return identity.look(machine.spec, machine.host).wanted(machine.spec).dump()
+    return (
+        identity.observe_without_daemons(machine.spec, machine.host)
+        .desired_record(machine.spec)
+        .dump()
+    )

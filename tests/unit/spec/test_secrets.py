@@ -16,7 +16,7 @@ from nodeagent.errors import Exit, Secret, SpecError
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.spec import Role
-from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from tests.unit.fakes import NOW, PKI, make_spec, server_secrets, worker_secrets
 
 SERVER, WORKER = server_secrets(), worker_secrets()
@@ -76,7 +76,7 @@ def test_a_workers_file_is_read_back_and_holds_no_key_of_the_cluster(kept: Serve
     text = secrets.dump(for_worker).reveal()
     assert secrets.parse(text, "s.json", "worker", PKI) == for_worker
     assert for_worker.serial == kept.serial
-    keys = secrets.keys(kept, PKI)
+    keys = secrets.derive_keys(kept, PKI)
     assert keys.server_token is not None
     seeds = [seed for purpose in secrets.PURPOSES for seed in kept.seeds(purpose)]
     for key in (kept.cluster_key, *seeds, keys.server_token):
@@ -102,15 +102,15 @@ def test_a_new_cluster_has_one_key_for_everything() -> None:
 )
 def test_keys_in_each_phase(phase: str, gossip: list[str], token: str, newest: str) -> None:
     seeds = {"old": SERVER.cluster_key, "new": NEW}
-    gossip_keys = secrets.keys(rotating("gossip", phase), PKI).gossip
+    gossip_keys = secrets.derive_keys(rotating("gossip", phase), PKI).gossip
     assert list(gossip_keys) == [secrets.gossip_key(PKI, seeds[position]) for position in gossip]
     kept = rotating("tokens", phase)
-    keys = secrets.keys(kept, PKI)
-    assert keys.server_token == secrets.token(PKI, seeds[token], "server token")
-    assert keys.enrolment == secrets.token(PKI, seeds[newest], "enrolment token")
-    assert keys.generation == secrets.generation(PKI, seeds[newest])
+    keys = secrets.derive_keys(kept, PKI)
+    assert keys.server_token == secrets.derive_token(PKI, seeds[token], "server token")
+    assert keys.enrolment == secrets.derive_token(PKI, seeds[newest], "enrolment token")
+    assert keys.generation == secrets.token_generation(PKI, seeds[newest])
     worker = secrets.for_workers(kept, SPEC, PKI, NOW)
-    assert secrets.keys(worker, PKI) == replace(keys, server_token=None)
+    assert secrets.derive_keys(worker, PKI) == replace(keys, server_token=None)
 
 
 def test_a_workers_certificate_is_by_the_ca_in_use() -> None:
@@ -527,13 +527,13 @@ def test_damaged_tokens_of_a_node_are_one_of_four_errors(text: str) -> None:
 
 # -- a request for a token
 
-REQUEST = Request("0123456789abcdef", "aaaa", "c2VhbGVk")
+REQUEST = TokenRequest("0123456789abcdef", "aaaa", "c2VhbGVk")
 
 
 @pytest.mark.parametrize("answer", ["", ADMITTED, "a machine named Zürich has a token"])
 def test_a_request_is_read_back(answer: str) -> None:
     request = replace(REQUEST, answer=answer)
-    assert Request.parse(request.dump()) == request
+    assert TokenRequest.parse(request.dump()) == request
 
 
 @pytest.mark.parametrize(
@@ -554,17 +554,17 @@ def test_a_request_is_read_back(answer: str) -> None:
 def test_what_is_no_request_is_ignored(damage: Callable[[Data], object]) -> None:
     data = json.loads(REQUEST.dump())
     damage(data)
-    assert Request.parse(json.dumps(data)) is None
+    assert TokenRequest.parse(json.dumps(data)) is None
 
 
 @pytest.mark.parametrize("text", [None, "", "junk", "null", "[]", "7", '"x"', "{}", "\0"])
 def test_junk_is_no_request(text: str | None) -> None:
-    assert Request.parse(text) is None
+    assert TokenRequest.parse(text) is None
 
 
 def test_brackets_without_end_are_no_request_and_no_end_of_the_program() -> None:
     """Anybody with a token of the user-data can write that where every server reads."""
-    assert Request.parse("[" * 100_000) is None
+    assert TokenRequest.parse("[" * 100_000) is None
 
 
 def test_an_id_names_a_token_and_does_not_reveal_it() -> None:
@@ -574,7 +574,7 @@ def test_an_id_names_a_token_and_does_not_reveal_it() -> None:
 
 
 def test_secrets_show_themselves_nowhere() -> None:
-    for kept in (SERVER, WORKER, rotating("ca", "spread"), secrets.keys(SERVER, PKI)):
+    for kept in (SERVER, WORKER, rotating("ca", "spread"), secrets.derive_keys(SERVER, PKI)):
         shown = repr(kept)
         for piece in (SERVER.cluster_key, WORKER.gossip_key, WORKER.enrolment, NEW):
             assert piece.reveal() not in shown

@@ -20,7 +20,7 @@ def apt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def capture_items(apt: Path, previous: Items | None = None) -> Items:
     probes = LocalProbes()
-    probes.patience = 30
+    probes.timeout_factor = 30
     capture = CaptureContext(
         probes=probes,
         data_root=str(apt / "none"),
@@ -51,7 +51,7 @@ def test_which_text_is_kept(apt: Path, content: bytes, mode: int, is_kept: bool)
     file = apt / "a name\nwith all"
     file.write_bytes(content)
     file.chmod(mode)
-    assert capture_items(apt)[str(file)].more == (content.decode() if is_kept else "")
+    assert capture_items(apt)[str(file)].detail == (content.decode() if is_kept else "")
 
 
 def test_a_file_that_is_written_again_as_it_was_has_not_changed(apt: Path) -> None:

@@ -23,14 +23,14 @@ from nodeagent.diagnose.findings import Check, Result, Status, Verdict
 from nodeagent.errors import RefusedError, UsageError
 from nodeagent.machine.model import Op
 from nodeagent.operations import change_list
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import Machine, World
 
 jsonschema: Any = importlib.import_module("jsonschema")  # it has no type stubs of its own
 SCHEMA = Path(__file__).parents[4] / "docs/changes.schema.json"
-KEYS = Keys("nodeagent/demo/")
+KEYS = KvKeys("nodeagent/demo/")
 
 
 @dataclass
@@ -121,19 +121,19 @@ def test_a_server_forwards_a_digest_under_the_name_of_the_worker_that_offered_it
     world: World, server: Node, worker: Node
 ) -> None:
     worker.record("fail")
-    assert KEYS.offered_sketch(worker.name) not in world.kv
+    assert KEYS.offered_digest(worker.name) not in world.kv
     worker.record()
-    assert KEYS.offered_sketch(worker.name) in world.kv
+    assert KEYS.offered_digest(worker.name) in world.kv
     lie = BaselineDigest("server1", 4e9, worker.snapshot, ()).dump()
-    worker.machine.host.consul.transact(Op("set", KEYS.offered_sketch(worker.name), lie))
+    worker.machine.host.consul.transact(Op("set", KEYS.offered_digest(worker.name), lie))
     server.record()
-    forwarded = BaselineDigest.parse(world.kv[KEYS.sketch("worker")].value)
+    forwarded = BaselineDigest.parse(world.kv[KEYS.peer_digest("worker")].value)
     assert forwarded == BaselineDigest(
         worker.name, server.machine.host.clock.now(), worker.snapshot, ()
     )
     worker.record()
-    assert KEYS.offered_sketch(worker.name) not in world.kv
-    assert BaselineDigest.parse(world.kv[KEYS.sketch("server")].value)
+    assert KEYS.offered_digest(worker.name) not in world.kv
+    assert BaselineDigest.parse(world.kv[KEYS.peer_digest("server")].value)
 
 
 def test_the_lists_of_changes(server: Node, worker: Node) -> None:

@@ -122,7 +122,7 @@ def test_what_comes_with_a_network_or_a_container_is_not_reported_separately() -
     assert without_implied(lost_route) == lost_route != []
 
 
-FILE = Item("644 0:0 0a", more="a\n# b\nc\n")
+FILE = Item("644 0:0 0a", detail="a\n# b\nc\n")
 
 
 @pytest.mark.parametrize(
@@ -131,9 +131,9 @@ FILE = Item("644 0:0 0a", more="a\n# b\nc\n")
         (None, "is gone"),
         (Item("600 0:0 0a"), "has mode 600, and had 644"),
         (Item("644 33:0 0a"), "belongs to 33:0, and belonged to 0:0"),
-        (Item("644 0:0 0b", more="a\nd\n"), "was edited: +d; -c"),
+        (Item("644 0:0 0b", detail="a\nd\n"), "was edited: +d; -c"),
         (Item("644 0:0 0b"), "was edited"),
-        (Item("644 0:0 0b", more=EMPTY_TEXT), "was emptied"),
+        (Item("644 0:0 0b", detail=EMPTY_TEXT), "was emptied"),
         (Item("777 0:0 -> /dev/null"), "is a link to /dev/null, and was a file"),
     ],
 )

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.engine_config import decoded
+from nodeagent.diagnose.facts.engine_config import parse_daemon_json
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.host import at, paused_at
 from tests.unit.diagnose.cases.units import failed
@@ -31,7 +31,7 @@ NFT = {"shown": "legacy", "name": "nft", "chains": 8, "drops": True}
 
 
 def file(text: str) -> Callable[[Any], Any]:
-    return lambda facts: {**facts, **decoded(text)}
+    return lambda facts: {**facts, **parse_daemon_json(text)}
 
 
 def plus(**more: Any) -> Callable[[Any], Any]:

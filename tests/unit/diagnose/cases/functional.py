@@ -36,7 +36,9 @@ def out_of_service(kind: str, name: str, how: str, *, is_new: bool = True) -> di
 
 
 def changed(*differences: Difference, earlier: bool = False, sibling: str = "") -> dict[str, Any]:
-    changes = [change_report.told(difference, 0, BASELINE_AT) for difference in differences]
+    changes = [
+        change_report.report_difference(difference, 0, BASELINE_AT) for difference in differences
+    ]
     lists = {"since": [], "earlier": changes} if earlier else {"since": changes, "earlier": []}
     return {"changes": {"well_at": BASELINE_AT, "sibling": sibling, **lists}}
 
@@ -46,7 +48,7 @@ def new_file(path: str, text: str) -> Difference:
 
 
 def new_rule(rule: str) -> Difference:
-    return Difference("iptables", f"iptables -t filter -A {rule}", None, Item(more="1"))
+    return Difference("iptables", f"iptables -t filter -A {rule}", None, Item(detail="1"))
 
 
 NO_NAMES = {"try.names": failed("packages.example.net", "Temporary failure in name resolution")}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.boltdb_files import CONSUL
+from nodeagent.diagnose.facts.boltdb_files import CONSUL_DATABASES
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
 
@@ -624,6 +624,11 @@ CASES = (
         "database-of-a-newer-consul",
         "host.databases",
         "wal-meta.db is no database",
-        {"databases": {"troubles": {CONSUL[1]: "is no database"}, "has_snapshots": False}},
+        {
+            "databases": {
+                "troubles": {CONSUL_DATABASES[1]: "is no database"},
+                "has_snapshots": False,
+            }
+        },
     ),
 )

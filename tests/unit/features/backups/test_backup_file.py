@@ -16,7 +16,7 @@ from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.spec import secrets
 
 KEY = bytes(range(32))
-KEPT = Path(__file__).parents[3] / "data/backups"
+SAMPLE_BACKUPS = Path(__file__).parents[3] / "data/backups"
 
 
 def written(tmp_path: Path, size: int = 100) -> tuple[Path, dict[str, bytes]]:
@@ -28,13 +28,17 @@ def written(tmp_path: Path, size: int = 100) -> tuple[Path, dict[str, bytes]]:
     return path, parts
 
 
-def kept(name: str = "format-1.backup") -> contents.Backup:
+def sample_backup(name: str = "format-1.backup") -> contents.Backup:
     pki = LocalPki()
-    keys = secrets.parse((KEPT / "secrets.json").read_text(), "secrets.json", "server", pki)
-    return contents.read(LocalBackupTools(), KEPT / name, contents.key_of(keys, pki))
+    keys = secrets.parse(
+        (SAMPLE_BACKUPS / "secrets.json").read_text(), "secrets.json", "server", pki
+    )
+    return contents.read(
+        LocalBackupTools(), SAMPLE_BACKUPS / name, contents.encryption_key(keys, pki)
+    )
 
 
-@pytest.mark.parametrize("size", [0, 100, 3 * backup_file.PIECE_BYTES])
+@pytest.mark.parametrize("size", [0, 100, 3 * backup_file.CHUNK_BYTES])
 def test_what_is_written_is_read(tmp_path: Path, size: int) -> None:
     path, parts = written(tmp_path, size)
     assert backup_file.read(path, KEY, tmp_path / "out") == (parts, ["sub/dump.sql"])
@@ -54,11 +58,11 @@ def test_no_byte_can_be_changed_and_no_end_cut_off(tmp_path: Path) -> None:
 
 
 def test_whole_pieces_cannot_be_cut_off(tmp_path: Path) -> None:
-    path, _ = written(tmp_path, 2 * backup_file.PIECE_BYTES)
+    path, _ = written(tmp_path, 2 * backup_file.CHUNK_BYTES)
     whole = path.read_bytes()
     head = whole.index(b"\n") + 1 + 24
     for pieces in (1, 2):
-        path.write_bytes(whole[: head + pieces * (backup_file.PIECE_BYTES + 17)])
+        path.write_bytes(whole[: head + pieces * (backup_file.CHUNK_BYTES + 17)])
         with pytest.raises(RefusedError, match="is damaged or cut off: take another copy"):
             backup_file.read(path, KEY)
 
@@ -96,10 +100,10 @@ def test_it_leaves_free_space_on_the_disk(tmp_path: Path) -> None:
 
 def test_each_format_has_a_file_that_stays() -> None:
     names = [f"format-{number}.backup" for number in range(1, backup_file.FORMAT + 1)]
-    assert sorted(path.name for path in KEPT.glob("*.backup")) == names
-    for backup in map(kept, names):
+    assert sorted(path.name for path in SAMPLE_BACKUPS.glob("*.backup")) == names
+    for backup in map(sample_backup, names):
         assert backup.store is not None
-        [secret] = backup.named("secret").values()
+        [secret] = backup.objects_by_name("secret").values()
         assert backup.store.data("secret", secret["ID"]) == b"hush\n"
         assert list(contents.describe(backup))[2:] == [
             "1 server: server-z1",
@@ -113,7 +117,7 @@ def test_each_format_has_a_file_that_stays() -> None:
 
 
 def test_a_snapshot_of_consul_that_broke_off_is_none() -> None:
-    snapshot = kept().consul
+    snapshot = sample_backup().consul
     assert is_whole_snapshot(snapshot)
     assert not any(is_whole_snapshot(snapshot[:size]) for size in range(0, len(snapshot) - 200, 97))
 
@@ -127,4 +131,4 @@ def test_a_snapshot_of_consul_that_broke_off_is_none() -> None:
 )
 def test_an_owners_command_that_fails(tmp_path: Path, command: str, message: str) -> None:
     with pytest.raises(HostError, match=message):
-        LocalBackupTools().run_owners(command, tmp_path, 1)
+        LocalBackupTools().run_user_command(command, tmp_path, 1)

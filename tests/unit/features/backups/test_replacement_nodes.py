@@ -6,8 +6,8 @@ import pytest
 
 from nodeagent.features.backups import replacement_nodes
 from nodeagent.machine.model import Entry, Member, Token
-from nodeagent.steps.records.backup_records import FormerNode, Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import FormerNode, RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.fakes import make_spec
 
 SPEC = make_spec()
@@ -51,8 +51,8 @@ def test_match_replacements(lost: str, come: str, expected: str) -> None:
 def assign_replacements(
     members: list[Member], now: float = 0, assigned: tuple[str, ...] = ()
 ) -> list[str]:
-    restored = Restored("", 0, 0, "", "", True, (former("w1"), former("w2")), assigned)
-    entries = {Keys(SPEC.key_prefix).restored: Entry(value="", index=1)}
+    restored = RestoreRecord("", 0, 0, "", "", True, (former("w1"), former("w2")), assigned)
+    entries = {KvKeys(SPEC.key_prefix).restored: Entry(value="", index=1)}
     descriptions = ("old token of w1", "new token of w1", "old token of w2")
     tokens = {each: Token(each, policies=(), description=each) for each in descriptions}
     return [

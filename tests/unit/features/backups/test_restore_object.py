@@ -8,19 +8,19 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent import cli
-from nodeagent.features.backups.restore_object import bring_back
+from nodeagent.features.backups.restore_object import create_from_backup
 from nodeagent.machine.backup_tools import BackupTools
-from tests.unit.features.backups.test_backup_file import kept
+from tests.unit.features.backups.test_backup_file import sample_backup
 
 
 def test_networks_in_the_deprecated_field_are_sent_in_the_tasks_template() -> None:
-    backup = kept()
-    name, service = next(iter(backup.named("service").items()))
+    backup = sample_backup()
+    name, service = next(iter(backup.objects_by_name("service").items()))
     networks = service["Spec"]["TaskTemplate"].pop("Networks")
     service["Spec"]["Networks"] = copy.deepcopy(networks)
     tools = Mock(BackupTools)
     tools.swarm_contents.return_value = {**backup.listed, "service": []}
-    bring_back("service", name, backup, tools, print)
+    create_from_backup("service", name, backup, tools, print)
     _, sent, _ = tools.swarm_create.call_args.args
     assert sent["TaskTemplate"]["Networks"] == networks
     assert "Networks" not in sent

@@ -16,8 +16,13 @@ from nodeagent.machine import records
 from nodeagent.machine.model import Op
 from nodeagent.spec import spec
 from nodeagent.steps.records import backup_records
-from nodeagent.steps.records.backup_records import BackupFailure, BackupIndex, StoredBackup, Summary
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import (
+    BackupFailure,
+    BackupIndex,
+    BackupSummary,
+    StoredBackup,
+)
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
 
@@ -76,7 +81,7 @@ def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> No
 def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: str) -> list[int]:
     """Return in which minutes the agent starts the unit, if that never gets anything done."""
     node_spec = replace(machine.spec, backups=spec.Backups(**keys))
-    key = Keys(node_spec.key_prefix).backup_index
+    key = KvKeys(node_spec.key_prefix).backup_index
     ready_cluster_server = machine.world.machines["server11"]
     ready_cluster_server.host.consul.transact(Op("set", key, records.dump(index)))
     backups = BackupTimer(machine.host)
@@ -132,7 +137,7 @@ def test_when_one_is_copied(
         starts(worker, BackupIndex((stored,), now, replica_holders=replica_holders), 3) == expected
     )
     summary = worker.files.read(paths.BACKUP_SUMMARY) or ""
-    assert Summary.parse(summary) == Summary(HOUR, now, now, tried_at=now)
+    assert BackupSummary.parse(summary) == BackupSummary(HOUR, now, now, tried_at=now)
 
 
 @pytest.mark.parametrize(
@@ -140,31 +145,31 @@ def test_when_one_is_copied(
 )
 def test_a_garbled_record_is_none(text: str) -> None:
     assert BackupIndex.parse(text) == BackupIndex()
-    assert backup_records.Restored.parse(text) is None
+    assert backup_records.RestoreRecord.parse(text) is None
 
 
 @pytest.mark.parametrize(
     ("summary", "expected"),
     [
-        (Summary(HOUR), "none yet"),
-        (Summary(0), "none, for backups.every is never"),
+        (BackupSummary(HOUR), "none yet"),
+        (BackupSummary(0), "none, for backups.every is never"),
         (
-            Summary(HOUR, 0, NOW - 600, NOW - 600),
+            BackupSummary(HOUR, 0, NOW - 600, NOW - 600),
             "the last is 10 min old, and has left the cluster",
         ),
         (
-            Summary(
-                HOUR, 0, NOW, NOW - 5 * HOUR, has_command=True, trouble="backups.send has failed"
+            BackupSummary(
+                HOUR, 0, NOW, NOW - 5 * HOUR, has_command=True, error="backups.send has failed"
             ),
             "the last is 0 s old, and has not left the cluster; the last that has is 5 h old; "
             "backups.send has failed: sudo nodeagent backup",
         ),
         (
-            Summary(HOUR, 0, NOW, NOW, unassigned="worker2 (disk=fast)"),
+            BackupSummary(HOUR, 0, NOW, NOW, unassigned="worker2 (disk=fast)"),
             "the last is 0 s old, and has left the cluster; restored, and no new machine has the "
             "labels of worker2 (disk=fast) yet",
         ),
     ],
 )
-def test_status_message(summary: Summary, expected: str) -> None:
+def test_status_message(summary: BackupSummary, expected: str) -> None:
     assert status_text.message(summary, NOW) == expected

@@ -11,8 +11,8 @@ from nodeagent import paths
 from nodeagent.machine import records
 from nodeagent.machine.model import Entry, Op, SwarmInfo
 from nodeagent.spec.spec import Restore
-from nodeagent.steps.records.backup_records import Progress, Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import RestoreProgress, RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import manager_redirect
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.expect import plan_lines
@@ -27,16 +27,19 @@ def test_a_new_server_makes_no_swarm_before_the_backup_is_back() -> None:
     spec = replace(make_spec(), servers=1, join=(), restore=RESTORE)
     server = world.machine(spec, "10.10.0.11")
 
-    def message_with(progress: Progress) -> str:
+    def message_with(progress: RestoreProgress) -> str:
         server.files.write(paths.RESTORE_PROGRESS, records.dump(progress), 0o600)
         return [cycle(server) for _ in range(4)][-1].message
 
-    assert message_with(Progress("a thing")) == "waiting at quorum: a thing"
+    assert message_with(RestoreProgress("a thing")) == "waiting at quorum: a thing"
     assert [each[-1] for each in server.systemd.executed if "systemd-run" in each] == [
         "restore-here"
     ]
-    assert message_with(Progress("no file", fix="copy it")) == "blocked at quorum: no file; copy it"
-    assert message_with(Progress(is_done=True)).startswith("ready")
+    assert (
+        message_with(RestoreProgress("no file", fix="copy it"))
+        == "blocked at quorum: no file; copy it"
+    )
+    assert message_with(RestoreProgress(is_done=True)).startswith("ready")
 
 
 def test_a_server_that_has_been_in_a_swarm_restores_nothing() -> None:
@@ -51,8 +54,8 @@ def test_a_server_that_has_been_in_a_swarm_restores_nothing() -> None:
 def worker_plan(known: str, managers: str = "", is_restored: bool = True) -> list[str] | None:
     """The addresses are given by their last numbers; the backup is from the time 0."""
     worker = ready_cluster().machines["worker21"]
-    restored = records.dump(Restored("", 0, 99 * HOUR, "server11", "10.10.0.11"))
-    entries = {Keys(worker.spec.key_prefix).restored: Entry(value=restored, index=1)}
+    restored = records.dump(RestoreRecord("", 0, 99 * HOUR, "server11", "10.10.0.11"))
+    entries = {KvKeys(worker.spec.key_prefix).restored: Entry(value=restored, index=1)}
     swarm = SwarmInfo(managers=tuple(f"10.10.0.{each}:2377" for each in known.split()))
     present = {f"10.10.0.{each}:2377": True for each in managers.split()}
     state = manager_redirect.observe(
@@ -90,14 +93,14 @@ def test_a_worker_whose_managers_have_the_old_addresses_restarts_for_an_old_back
     info = worker.host.engine.info()
     assert info is not None
     at = worker.clock.now() + restored_in_s
-    record = json.loads(records.dump(Restored("", at - age_h * HOUR, at, "", "", True)))
+    record = json.loads(records.dump(RestoreRecord("", at - age_h * HOUR, at, "", "", True)))
     record["workers"] = [info.swarm.node_id if is_in_backup else "another"]
-    key = Keys(worker.spec.key_prefix).restored
+    key = KvKeys(worker.spec.key_prefix).restored
     world.machines["server11"].host.consul.transact(Op("set", key, json.dumps(record)))
-    starts = {worker.systemd.units[paths.ENGINE_UNIT].began_s}
+    starts = {worker.systemd.units[paths.ENGINE_UNIT].started_at_s}
     for _ in range(12):
         worker.clock.wait(1)
         cycle(worker)
-        starts.add(worker.systemd.units[paths.ENGINE_UNIT].began_s)
+        starts.add(worker.systemd.units[paths.ENGINE_UNIT].started_at_s)
     assert len(starts) - 1 == restarts
     assert cycle(worker).is_ready

@@ -21,7 +21,7 @@ from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry, JsonObject
 from nodeagent.machine.swarm_services import SwarmService
 from nodeagent.spec.spec import Disk
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, make_spec
@@ -85,7 +85,7 @@ MOVED = {**spec_with("app:2"), "Labels": {MOVE_LABEL: json.dumps({"previous": sp
 def test_what_a_service_needs(
     swarm_service: SwarmService, stored: StoredImage, is_needed: bool
 ) -> None:
-    needed = image_ref_hashes.of_services([Workload(swarm_service, ())])
+    needed = image_ref_hashes.hash_service_images([Workload(swarm_service, ())])
     assert bool(needed & image_ref_hashes.hash_images([stored])) == is_needed
 
 
@@ -114,7 +114,7 @@ def test_whose_a_new_image_is(
 ) -> None:
     new = image("app:1", **fields)
     asked = frozenset() if services is None else image_ref_hashes.hash_images([new])
-    needed = image_ref_hashes.of_services(Workload(each, ()) for each in services or ())
+    needed = image_ref_hashes.hash_service_images(Workload(each, ()) for each in services or ())
     found = ImageOrigins().updated([new], asked, needed)
     assert (new.id in found.pulled_by_swarm, new.id in found.added_manually) == (
         origin == "swarm",
@@ -183,7 +183,7 @@ RECORD = "do record which images the Swarm has pulled"
 SHORT = "done only 19% of the disk of /data is free"
 STUCK = [f"{SHORT}, and no image can go: each is in use, or not known to be the Swarm's"]
 UNANSWERED = [f"{SHORT}; no server has said yet whether a service needs {ALL}"]
-HELD = tuple(replace(each, is_held=True) for each in IMAGES)
+HELD = tuple(replace(each, is_in_use=True) for each in IMAGES)
 ENOUGH = "done 20% of the disk of /data is free"
 CASES = {
     "no native Swarm": (None, ["done images are removed only in a native Swarm"]),
@@ -263,7 +263,7 @@ def test_an_answer_is_not_polled_for_ever(age_s: int, is_pending: bool) -> None:
     ids=lambda text: text[:45],
 )
 def test_servers_pass_over_what_is_no_query(text: str) -> None:
-    keys = Keys("demo/")
+    keys = KvKeys("demo/")
     assert in_use_query.unanswered(keys, {in_use_query.query_key(keys, "w"): Entry(text, 1)}) == {}
 
 
@@ -287,7 +287,7 @@ def short_of_space(name: str) -> tuple[Machine, Machine]:
 def test_a_worker_removes_by_a_servers_answer_and_leaves_no_key() -> None:
     server, worker = short_of_space("worker21")
     server.spec = replace(server.spec, disk=Disk(keep_free="never"))
-    key = in_use_query.query_key(Keys(worker.spec.key_prefix), worker.name)
+    key = in_use_query.query_key(KvKeys(worker.spec.key_prefix), worker.name)
     assert round_of(worker).is_pending
     assert worker.engine_images.images == list(IMAGES)
     round_of(server)

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
-from nodeagent.features.drain.drain_client import Drainer
+from nodeagent.features.drain.drain_client import DrainClient
 from nodeagent.features.drain.on_shutdown import ShutdownDrain
 from nodeagent.machine.termination_notice import TerminationNotice
 from tests.unit.clusters.native import ready_cluster
@@ -22,12 +22,12 @@ class Worker:
     def __init__(self) -> None:
         self.machine = ready_cluster().machines["worker21"]
         self.spec = replace(self.machine.spec, machine="disposable")
-        self.drainer = Drainer(self.spec, self.machine.host, "worker21")
+        self.drainer = DrainClient(self.spec, self.machine.host, "worker21")
         self.notice: TerminationNotice | None = TerminationNotice("it goes")
 
     def start_agent(self) -> ShutdownDrain:
         shutdown_drain = ShutdownDrain(self.machine.host, lambda: self.notice)
-        shutdown_drain.follow(self.spec, Cycle(()))
+        shutdown_drain.after_round(self.spec, Cycle(()))
         return shutdown_drain
 
 
@@ -35,34 +35,34 @@ class Worker:
 def test_new_tasks_get_the_time_that_the_deadline_leaves(left_s: float, within_s: int) -> None:
     worker = Worker()
     worker.notice = TerminationNotice("it goes", worker.machine.clock.now() + left_s + 0.5)
-    worker.start_agent().look()
-    request = worker.drainer.request()
+    worker.start_agent().poll_provider()
+    request = worker.drainer.current_request()
     assert request is not None
-    assert (request.why, request.timeout_s, request.is_forced) == ("notice", within_s, True)
+    assert (request.reason, request.timeout_s, request.is_forced) == ("notice", within_s, True)
 
 
 def test_a_notice_from_before_the_node_has_joined_is_passed_on_once() -> None:
     worker = Worker()
     worker.machine.files.remove(paths.SWARM_MODE)
     shutdown_drain = worker.start_agent()
-    shutdown_drain.look()
-    assert worker.drainer.request() is None
+    shutdown_drain.poll_provider()
+    assert worker.drainer.current_request() is None
     worker.machine.files.write(paths.SWARM_MODE, "native", None)
-    shutdown_drain.look()
-    request = worker.drainer.request()
+    shutdown_drain.poll_provider()
+    request = worker.drainer.current_request()
     assert request is not None
     worker.machine.clock.wait(2)
-    shutdown_drain.look()
-    assert worker.drainer.request() == request
+    shutdown_drain.poll_provider()
+    assert worker.drainer.current_request() == request
 
 
 def test_a_notice_that_ends_while_the_agent_is_down_cancels_the_drain() -> None:
     worker = Worker()
-    worker.start_agent().look()
-    assert worker.drainer.request() is not None
+    worker.start_agent().poll_provider()
+    assert worker.drainer.current_request() is not None
     worker.notice = TerminationNotice()
-    worker.start_agent().look()
-    assert worker.drainer.request() is None
+    worker.start_agent().poll_provider()
+    assert worker.drainer.current_request() is None
 
 
 def test_a_provider_that_does_not_answer_at_first_is_asked_again_soon() -> None:

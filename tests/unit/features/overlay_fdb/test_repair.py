@@ -9,22 +9,28 @@ import pytest
 from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.features.overlay_fdb.repair import FdbRepairer, missing_entries
-from nodeagent.machine.overlay_fdb import Endpoints, Neighbour, Row, Tables, parse_endpoints
+from nodeagent.machine.overlay_fdb import (
+    FdbEntry,
+    Neighbour,
+    OverlayEndpoints,
+    OverlayTables,
+    parse_endpoints,
+)
 from tests.unit.fakes import World, make_spec
 
 A, B = "10.10.0.21", "10.10.0.22"
 TASK, BALANCER, OTHER = (Neighbour(2, f"02:42:0a:00:01:0{n}", f"10.0.1.{n}") for n in (4, 5, 6))
-ON_A = Endpoints({TASK.address: A}, frozenset({A, B}))
+ON_A = OverlayEndpoints({TASK.address: A}, frozenset({A, B}))
 
 
-def entry(neighbour: Neighbour, node: str) -> Row:
-    return Row(neighbour.device, neighbour.mac, node)
+def entry(neighbour: Neighbour, node: str) -> FdbEntry:
+    return FdbEntry(neighbour.device, neighbour.mac, node)
 
 
 def tables(
-    *neighbours: Neighbour, rows: tuple[Row, ...] = (), learned: tuple[Row, ...] = ()
-) -> Tables:
-    return Tables(frozenset(neighbours), frozenset(rows), frozenset(learned))
+    *neighbours: Neighbour, rows: tuple[FdbEntry, ...] = (), learned: tuple[FdbEntry, ...] = ()
+) -> OverlayTables:
+    return OverlayTables(frozenset(neighbours), frozenset(rows), frozenset(learned))
 
 
 RIGHT = tables(TASK, rows=(entry(TASK, A),))
@@ -45,13 +51,13 @@ CASES = {
 
 
 @pytest.mark.parametrize(("found", "expected"), CASES.values(), ids=list(CASES))
-def test_what_is_missing(found: Tables, expected: set[Row]) -> None:
+def test_what_is_missing(found: OverlayTables, expected: set[FdbEntry]) -> None:
     assert missing_entries(found, ON_A) == expected
 
 
 def test_a_mac_address_that_two_nodes_have_gets_no_entry() -> None:
     twin = OTHER._replace(mac=TASK.mac)
-    endpoints = Endpoints({TASK.address: A, twin.address: B})
+    endpoints = OverlayEndpoints({TASK.address: A, twin.address: B})
     assert missing_entries(tables(TASK, twin), endpoints) == set()
 
 
@@ -77,31 +83,31 @@ def test_an_address_that_is_here_or_on_two_nodes_gets_no_entry() -> None:
 class OneOverlay:
     """`Overlays` in memory."""
 
-    now: Tables
-    known: Endpoints | None = ON_A  # None: the Engine does not answer
+    now: OverlayTables
+    known: OverlayEndpoints | None = ON_A  # None: the Engine does not answer
     queries: int = 0
-    done: list[tuple[str, Row]] = field(default_factory=list)
+    done: list[tuple[str, FdbEntry]] = field(default_factory=list)
 
     def names(self) -> list[str]:
         return ["1-abc"]
 
-    def tables(self, _overlay: str) -> Tables:
+    def tables(self, _overlay: str) -> OverlayTables:
         return self.now
 
-    def endpoints(self, overlay: str) -> Endpoints:
+    def endpoints(self, overlay: str) -> OverlayEndpoints:
         self.queries += 1
         if self.known is None:
             raise HostError("ask about", overlay, "timed out")
         return self.known
 
-    def write(self, _overlay: str, entry: Row) -> None:
+    def write(self, _overlay: str, entry: FdbEntry) -> None:
         self.done.append(("write", entry))
-        others = {each for each in self.now.rows if each.mac != entry.mac}
-        self.now = replace(self.now, rows=frozenset({*others, entry}))
+        others = {each for each in self.now.fdb_entries if each.mac != entry.mac}
+        self.now = replace(self.now, fdb_entries=frozenset({*others, entry}))
 
-    def remove(self, _overlay: str, entry: Row) -> None:
+    def remove(self, _overlay: str, entry: FdbEntry) -> None:
         self.done.append(("remove", entry))
-        self.now = replace(self.now, rows=self.now.rows - {entry})
+        self.now = replace(self.now, fdb_entries=self.now.fdb_entries - {entry})
 
     def wait(self, _timeout_s: float) -> bool:
         raise AssertionError("it was to end")
@@ -166,7 +172,9 @@ def test_an_entry_that_was_left_behind_is_replaced_when_its_address_is_on_anothe
 
 
 @pytest.mark.parametrize(("found", "most"), [(RIGHT, 2), (tables(BALANCER), 9)])
-def test_in_two_hours_without_a_change_the_engine_is_seldom_asked(found: Tables, most: int) -> None:
+def test_in_two_hours_without_a_change_the_engine_is_seldom_asked(
+    found: OverlayTables, most: int
+) -> None:
     overlay = OneOverlay(found)
     run_checks(make_repairer(overlay), 120, every_s=60)
     assert 2 <= overlay.queries <= most

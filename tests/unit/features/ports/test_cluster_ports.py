@@ -18,8 +18,8 @@ from nodeagent.machine.model import Entry, Unit
 from nodeagent.operations.provision import cloud_config
 from nodeagent.spec import secrets, spec
 from nodeagent.spec.spec import Agent, Ports, Restore, Role
-from nodeagent.steps.records.backup_records import FormerNode, Restored
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.backup_records import FormerNode, RestoreRecord
+from nodeagent.steps.records.kv_keys import KvKeys
 from tests.lab.host import Waiting, wait_until
 from tests.unit.clusters.native import converge, ready_cluster
 from tests.unit.fakes import PKI, Machine, World, make_spec
@@ -36,7 +36,7 @@ def closing(machine: Machine) -> Machine:
 
 
 def stop_consul(machine: Machine) -> None:
-    machine.files.write(paths.CONSUL_MAY_END, "", 0o644)
+    machine.files.write(paths.CONSUL_NO_RESTART_DROP_IN, "", 0o644)
     machine.end_consul()
     assert not machine.consul_is_up
 
@@ -96,8 +96,8 @@ def test_a_restored_server_knocks_at_the_workers_that_it_looks_for(
     server = closing(ready_cluster().machines["server11"])
     server.spec = replace(server.spec, restore=Restore(sha256="a" * 64))
     former = FormerNode(name="worker9", address="10.10.0.29", is_server=False, consul_id="id")
-    record = records.dump(Restored("a" * 64, 0, 0, "server11", "10.10.0.11", False, (former,)))
-    entries = {Keys(server.spec.key_prefix).restored: Entry(record, 1)}
+    record = records.dump(RestoreRecord("a" * 64, 0, 0, "server11", "10.10.0.11", False, (former,)))
+    entries = {KvKeys(server.spec.key_prefix).restored: Entry(record, 1)}
     monkeypatch.setattr(server.consul, "get", lambda _key: entries)
     assert "10.10.0.29" in knocked_at(server)
 
@@ -114,7 +114,7 @@ def test_user_data_knocks_with_the_gossip_key_which_only_root_reads(role: Role) 
     cluster = replace(make_spec(), ports=CLOSED, agent=Agent(sha256="a" * 64))
     text = cloud_config.secrets_text(cluster, role, keys, PKI, 0)
     script = cloud_config.staged_files(cluster, role, text)[-1]
-    assert f"\n{secrets.keys(keys, PKI).gossip[0].reveal()}\n" in script.text
+    assert f"\n{secrets.derive_keys(keys, PKI).gossip[0].reveal()}\n" in script.text
     assert script.mode == 0o700
     assert "port_knock" not in cloud_config.render(replace(cluster, ports=Ports()), role, text)
 

@@ -40,9 +40,9 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: s
     assert "ip saddr { 10.10.0.11, 10.10.0.12, 10.10.0.13, 10.10.0.21 } accept" in rules
     assert worker.systemd.unit(paths.PORTS_UNIT).enabled == "enabled"
 
-    worker.files.write(paths.CONSUL_MAY_END, "", 0o644)
+    worker.files.write(paths.CONSUL_NO_RESTART_DROP_IN, "", 0o644)
     worker.end_consul()
-    worker.files.remove(paths.CONSUL_MAY_END)
+    worker.files.remove(paths.CONSUL_NO_RESTART_DROP_IN)
     assert not worker.consul_is_up
     assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
 

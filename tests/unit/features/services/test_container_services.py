@@ -8,26 +8,30 @@ from typing import Any
 
 import pytest
 
-from nodeagent.features.services.container_services import NEVER, PublishedService, offer_of
-from nodeagent.machine.published_containers import Published, RunningContainer
+from nodeagent.features.services.container_services import (
+    ENDLESS_TTL,
+    PublishedService,
+    derive_services,
+)
+from nodeagent.machine.published_containers import PublishedPort, RunningContainer
 
 REDIS = RunningContainer(
     id="4f5a",
     name="redis.0",
     image="progrium/redis",
     pid=1,
-    ports=(Published(6379, "tcp", "", 10000),),
+    ports=(PublishedPort(6379, "tcp", "", 10000),),
 )
 NGINX = replace(
     REDIS,
     name="nginx.0",
     image="progrium/nginx:1.27",
-    ports=(Published(443, "tcp", "", 4443), Published(80, "tcp", "", 8000)),
+    ports=(PublishedPort(443, "tcp", "", 4443), PublishedPort(80, "tcp", "", 8000)),
 )
 
 
 def found(container: RunningContainer) -> list[PublishedService]:
-    return list(offer_of(container, "10.10.0.21").services)
+    return list(derive_services(container, "10.10.0.21").services)
 
 
 def names_and_ports(container: RunningContainer) -> dict[str, int]:
@@ -40,7 +44,7 @@ def with_settings(container: RunningContainer, **variables: str) -> RunningConta
 
 def test_the_examples_of_the_manual() -> None:
     [redis] = found(REDIS)
-    assert (redis.id, redis.place) == ("nodeagent:container:redis.0:6379", "10.10.0.21:10000")
+    assert (redis.id, redis.endpoint) == ("nodeagent:container:redis.0:6379", "10.10.0.21:10000")
     assert redis.definition["Tags"] == []
     assert names_and_ports(REDIS) == {"redis": 10000}
 
@@ -137,7 +141,7 @@ def test_a_check_that_the_owner_asked_for_is_the_only_one(
 
 
 def warnings(container: RunningContainer) -> str:
-    return "\n".join(offer_of(container, "10.10.0.21").complaints)
+    return "\n".join(derive_services(container, "10.10.0.21").warnings)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +198,7 @@ def test_a_check_that_is_none_is_left_out_and_said(settings: dict[str, str], wro
 def test_whatever_the_path_is_the_container_is_asked(path: str) -> None:
     [service] = found(with_settings(REDIS, SERVICE_CHECK_HTTP=path))
     url = urllib.parse.urlsplit(service.definition["Checks"][0]["HTTP"])
-    assert url.netloc == service.place
+    assert url.netloc == service.endpoint
 
 
 @pytest.mark.parametrize("time", ["1s", "1.5s", "300ms", "1h15m30s", "8760h"])
@@ -221,7 +225,7 @@ def test_the_healthcheck_of_a_container_counts() -> None:
         digests.add(service.digest)
         *of_the_engine, port = service.registration(7, is_open=True)["Checks"]
         assert (port["TCP"], port["Status"]) == ("10.10.0.21:10000", "passing")
-        check = {"Name": "HEALTHCHECK", "TTL": NEVER, "Status": status}
+        check = {"Name": "HEALTHCHECK", "TTL": ENDLESS_TTL, "Status": status}
         assert of_the_engine == (
             [{**check, "CheckID": f"{service.id}:HEALTHCHECK:7"}] if status else []
         )
@@ -229,9 +233,9 @@ def test_the_healthcheck_of_a_container_counts() -> None:
 
 
 def test_a_port_of_udp_is_distinguished_and_not_probed() -> None:
-    ports = (Published(53, "tcp", "", 53), Published(53, "udp", "192.0.2.1", 5353))
+    ports = (PublishedPort(53, "tcp", "", 53), PublishedPort(53, "udp", "192.0.2.1", 5353))
     tcp, udp = found(replace(REDIS, ports=ports))
     assert tcp.id != udp.id
     assert udp.definition["Tags"] == ["udp"]
-    assert udp.place == "192.0.2.1:5353"
+    assert udp.endpoint == "192.0.2.1:5353"
     assert udp.registration(7, is_open=False)["Checks"] == []

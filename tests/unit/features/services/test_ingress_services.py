@@ -14,16 +14,16 @@ from nodeagent.errors import HostError
 from nodeagent.features.services import drained_nodes, unschedulable_tasks
 from nodeagent.features.services.ingress_services import IngressPublisher, dump, parse
 from nodeagent.features.services.registrar import GRACE_S
-from nodeagent.machine.model import EVERYWHERE_ID_PREFIX, JsonObject, Op
-from nodeagent.machine.published_containers import Published, RunningContainer, read_service
-from nodeagent.steps.records.kv_keys import Keys
-from nodeagent.steps.records.update_records import Turn
+from nodeagent.machine.model import INGRESS_ID_PREFIX, JsonObject, Op
+from nodeagent.machine.published_containers import PublishedPort, RunningContainer, parse_service
+from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.steps.records.update_records import UpdateSlot
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine, World
 from tests.unit.features.services.test_registrar import FakeContainers, make
 from tests.unit.simulation.orchestrator import Task
 
-ID = f"{EVERYWHERE_ID_PREFIX}shop_web:80"
+ID = f"{INGRESS_ID_PREFIX}shop_web:80"
 
 #: An entry of `GET /services` of Docker 26.1, without what nobody reads.
 ENTRY: JsonObject = {
@@ -48,7 +48,7 @@ ENTRY: JsonObject = {
 
 
 def web() -> RunningContainer:
-    service = read_service(ENTRY)
+    service = parse_service(ENTRY)
     assert service is not None
     return service
 
@@ -69,7 +69,7 @@ def publisher(machine: Machine) -> IngressPublisher:
 
 
 def published(world: World) -> str:
-    entry = world.kv.get(Keys("nodeagent/demo/").published)
+    entry = world.kv.get(KvKeys("nodeagent/demo/").ingress_services)
     return entry.value if entry else ""
 
 
@@ -81,10 +81,10 @@ def endpoints(machine: Machine) -> dict[str, str]:
 
 
 def test_only_ports_that_every_node_passes_on_count() -> None:
-    assert web().ports == (Published(80, "tcp", "", 8080),)
+    assert web().ports == (PublishedPort(80, "tcp", "", 8080),)
     only_host = {**ENTRY, "Endpoint": {"Ports": ENTRY["Endpoint"]["Ports"][1:]}}
-    assert read_service(only_host) is None
-    assert read_service({**ENTRY, "Endpoint": {}}) is None
+    assert parse_service(only_host) is None
+    assert parse_service({**ENTRY, "Endpoint": {}}) is None
 
 
 def test_the_record_is_read_as_it_was_written_and_has_no_secrets() -> None:
@@ -141,9 +141,9 @@ def test_a_service_that_is_gone_goes(world: World) -> None:
 def test_nothing_is_written_without_need(world: World) -> None:
     for name in ("server11", "server12"):
         publisher(world.machines[name]).publish_services()
-    index = world.kv[Keys("nodeagent/demo/").published].index
+    index = world.kv[KvKeys("nodeagent/demo/").ingress_services].index
     publisher(world.machines["server13"]).publish_services()
-    assert world.kv[Keys("nodeagent/demo/").published].index == index
+    assert world.kv[KvKeys("nodeagent/demo/").ingress_services].index == index
     assert json.loads(published(world))[0]["name"] == "shop_web"
 
 
@@ -168,7 +168,7 @@ def test_an_older_view_of_the_swarm_does_not_win(world: World) -> None:
     """Another manager writes while this one waits for its Engine."""
     slow = world.machines["server11"]
     fast = publisher(world.machines["server12"])
-    ask = slow.engine.swarm_published
+    ask = slow.engine.swarm_ingress_services
 
     def ask_slowly() -> tuple[RunningContainer, ...]:
         seen = ask()
@@ -177,25 +177,25 @@ def test_an_older_view_of_the_swarm_does_not_win(world: World) -> None:
         fast.publish_services()
         return seen
 
-    slow.engine.swarm_published = ask_slowly  # type: ignore[method-assign]
+    slow.engine.swarm_ingress_services = ask_slowly  # type: ignore[method-assign]
     publisher(slow).publish_services()
     assert json.loads(published(world))[0]["name"] == "newer"
 
 
-KEYS = Keys("nodeagent/demo/")
+KEYS = KvKeys("nodeagent/demo/")
 
 
 def drain(world: World, availability: str = "drain") -> tuple[Machine, str]:
     """Do so to a worker; return a manager, and that worker's name."""
     server = next(machine for machine in world.machines.values() if machine.spec.is_server)
     worker = next(node for node in server.host.engine.swarm_nodes() if node.role == "worker")
-    server.host.engine.swarm_change(worker.id, availability=availability)
+    server.host.engine.swarm_update_node(worker.id, availability=availability)
     return server, worker.name
 
 
 def recorded_drains(server: Machine) -> drained_nodes.DrainedNodes:
     drained_nodes.publish(server.host, KEYS)
-    entry = server.host.consul.get(KEYS.set_aside).get(KEYS.set_aside)
+    entry = server.host.consul.get(KEYS.drained_nodes).get(KEYS.drained_nodes)
     return drained_nodes.parse(entry.value if entry else "")
 
 
@@ -212,9 +212,9 @@ def test_who_is_drained_is_recorded_with_the_time_at_which_it_was_first_seen(wor
 @pytest.mark.parametrize("reason", ["updated", "leaves"])
 def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None:
     server, name = drain(world)
-    update_slot = Turn(node=name, phase="drain", availability="active").dump()
+    update_slot = UpdateSlot(node=name, phase="drain", availability="active").dump()
     operations = {
-        "updated": Op("set", KEYS.update_turn, update_slot),
+        "updated": Op("set", KEYS.update_slot, update_slot),
         "leaves": Op("set", KEYS.leaving(name)),
     }
     server.host.consul.transact(operations[reason])
@@ -244,9 +244,9 @@ def test_a_service_that_a_node_has_lost_is_recorded_until_it_runs(
     if next_state:
         orchestrator.tasks.append(Task("db", 1, "", next_state, True, "no suitable node", "1"))
 
-    def lost_services() -> list[unschedulable_tasks.Row]:
+    def lost_services() -> list[unschedulable_tasks.UnschedulableService]:
         publisher(server).publish_all()
-        entry = server.host.consul.get(KEYS.stranded).get(KEYS.stranded)
+        entry = server.host.consul.get(KEYS.unschedulable_tasks).get(KEYS.unschedulable_tasks)
         return unschedulable_tasks.parse(entry.value if entry else "").services
 
     expected = [(name, "db", error, "", server.host.clock.now())] if error else []

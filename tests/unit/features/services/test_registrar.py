@@ -15,13 +15,17 @@ from nodeagent.errors import HostError
 from nodeagent.features.services.registrar import GRACE_S, RESYNC_S, Registrar
 from nodeagent.machine import background_thread
 from nodeagent.machine.model import CONTAINER_ID_PREFIX, JsonObject
-from nodeagent.machine.published_containers import Published, RunningContainer, Tell
+from nodeagent.machine.published_containers import (
+    ContainersCallback,
+    PublishedPort,
+    RunningContainer,
+)
 from nodeagent.steps.consul import acl
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import Machine
 
 WEB = RunningContainer(
-    id="4f5a", name="web", image="nginx", pid=1, ports=(Published(80, "tcp", "", 8080),)
+    id="4f5a", name="web", image="nginx", pid=1, ports=(PublishedPort(80, "tcp", "", 8080),)
 )
 ID = f"{CONTAINER_ID_PREFIX}web:80"
 ENDPOINT = "10.10.0.21:8080"
@@ -33,7 +37,7 @@ class FakeContainers:
     def __init__(self, *running: RunningContainer) -> None:
         self.running = running
 
-    def watch(self, report: Tell, stop: threading.Event) -> None:
+    def watch(self, report: ContainersCallback, stop: threading.Event) -> None:
         report(self.running)
         stop.wait()
 
@@ -156,7 +160,7 @@ def test_with_another_token_it_registers_anew(worker: Machine) -> None:
     assert token.secret is not None
     shown["token"] = token.secret.reveal()
     worker.files.write(paths.CONSUL_TOKENS, json.dumps(shown), 0o600)
-    worker.world.tokens[token.accessor] = replace(token, policies=(acl.MANAGEMENT,))
+    worker.world.tokens[token.accessor] = replace(token, policies=(acl.MANAGEMENT_POLICY,))
     registrar.request_resync()
     registrar.reconcile()
     assert worker.consul.containers[ID] is not before
@@ -233,7 +237,7 @@ def test_a_token_of_an_older_server_gets_the_right(worker: Machine) -> None:
     """Only then can the worker register anything; on a server any token can."""
     name = acl.containers_policy(worker.spec).name
     tokens = worker.world.tokens
-    [accessor] = [accessor for accessor, token in tokens.items() if acl.holder(token)]
+    [accessor] = [accessor for accessor, token in tokens.items() if acl.node_token_holder(token)]
     tokens[accessor] = replace(tokens[accessor], policies=tokens[accessor].policies[:1])
     assert name not in tokens[accessor].policies
     registrar = make(worker)
@@ -251,7 +255,7 @@ def test_it_goes_on_by_itself(
     worker: Machine, failure: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In its threads: it hears of containers, registers them, and gets over a failure."""
-    monkeypatch.setattr(background_thread, "PAUSE_S", 0)
+    monkeypatch.setattr(background_thread, "RESTART_DELAY_S", 0)
     registrar = make(worker, WEB)
     register = worker.consul.register_container
     stop = threading.Event()

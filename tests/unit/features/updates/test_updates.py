@@ -20,11 +20,16 @@ from nodeagent.errors import Exit
 from nodeagent.features.updates import maintenance_window, rolling_update
 from nodeagent.features.updates import step as updates
 from nodeagent.features.updates.rolling_update import OVERDUE_S
-from nodeagent.features.updates.step import GUARDS, STEP, UpdatesState
+from nodeagent.features.updates.step import EXCLUSION_FILES, STEP, UpdatesState
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.machine.package_manager import Upgrade
 from nodeagent.operations import update_list
-from nodeagent.steps.records.update_records import NEVER_RUN, Turn, UpdateReport, Work
+from nodeagent.steps.records.update_records import (
+    NEVER_RUN,
+    UpdateJobState,
+    UpdateReport,
+    UpdateSlot,
+)
 from tests.unit.agent.test_status import assert_fits
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
@@ -82,7 +87,7 @@ def make_due(world: World, *upgrades: Upgrade) -> None:
     for machine in world.machines.values():
         machine.clock.t -= 3600
         machine.updater.available = list(upgrades)
-        machine.systemd.begin(paths.UPDATE_UNIT)
+        machine.systemd.start_no_block(paths.UPDATE_UNIT)
     for machine in world.machines.values():
         cycle(machine)
     open_window(world, after_s=1800)
@@ -129,9 +134,9 @@ def request_updates(machine: Machine) -> None:
     machine.files.write(paths.UPDATE_REQUESTED, str(machine.clock.now()), 0o600)
 
 
-def slot(world: World) -> Turn:
+def slot(world: World) -> UpdateSlot:
     entry = world.kv.get("nodeagent/demo/worker/updates")
-    return Turn.parse(entry.value if entry else "")
+    return UpdateSlot.parse(entry.value if entry else "")
 
 
 def run_until_updated(world: World) -> list[str]:
@@ -150,8 +155,8 @@ def is_updated(world: World) -> bool:
     return not is_due and not slot(world).node
 
 
-def job_state(machine: Machine) -> Work:
-    return Work.parse(machine.files.read(paths.UPDATES))
+def job_state(machine: Machine) -> UpdateJobState:
+    return UpdateJobState.parse(machine.files.read(paths.UPDATES))
 
 
 @pytest.mark.parametrize("name", ["server11", "worker21"])
@@ -210,7 +215,7 @@ def test_the_reboot_does_not_end_the_unit_that_asks_for_it(active: str, reboots:
         job=replace(NEVER_RUN, last_slot=7, boot_needing_reboot="this"),
         unit=Unit("loaded", active),
         boot_id="this",
-        slot=Turn(number=7, node="worker21", phase="update"),
+        slot=UpdateSlot(number=7, node="worker21", phase="update"),
     )
     spec = make_spec("worker", updates="{window: never}")
     [report] = STEP.diff(spec, state).changes
@@ -268,7 +273,7 @@ def test_an_engine_gets_no_major_version_that_nobody_named(
     )
     worker.updater.available = [DOCKERS, CONTAINERD]
     worker.updater.versions = dict(VERSIONS)
-    worker.systemd.begin(paths.UPDATE_UNIT)
+    worker.systemd.start_no_block(paths.UPDATE_UNIT)
     assert job_state(worker).due == due
     assert job_state(worker).held == tuple(
         f"{each} is another major version (for it: updates.engine)" for each in held
@@ -277,14 +282,14 @@ def test_an_engine_gets_no_major_version_that_nobody_named(
     for _ in rounds(world, 30):
         pass
     assert worker.updater.installed == ["docker-ce", "containerd.io"]
-    assert slot(world).trouble == ""
+    assert slot(world).problem == ""
     assert job_state(worker).due == ()
 
 
 def test_an_engine_that_apt_keeps_back_is_reported() -> None:
     worker = updated_cluster().machines["worker21"]
     worker.updater.kept = ("bash", "docker.io")
-    worker.systemd.begin(paths.UPDATE_UNIT)
+    worker.systemd.start_no_block(paths.UPDATE_UNIT)
     message = "apt keeps docker.io back (apt-get --simulate install docker.io says why)"
     assert job_state(worker).held == (message,)
 
@@ -422,7 +427,7 @@ def test_an_engine_is_restarted_although_the_unit_was_killed_after_apt(upgrade: 
     worker.updater.available = [upgrade]
     worker.updater.install([upgrade])
     worker.files.write(paths.UPDATE_SLOT, "1", 0o600)
-    worker.systemd.begin(paths.UPDATE_UNIT)
+    worker.systemd.start_no_block(paths.UPDATE_UNIT)
     assert worker.systemd.unit(paths.ENGINE_UNIT).invocation != before
     assert (job_state(worker).last_slot, job_state(worker).due) == (1, ())
 
@@ -433,7 +438,7 @@ def test_an_engine_that_was_updated_and_never_restarted_gets_a_slot() -> None:
     before = worker.systemd.unit(paths.ENGINE_UNIT).invocation
     worker.updater.available = [ENGINE]
     worker.updater.install([ENGINE])
-    worker.systemd.begin(paths.UPDATE_UNIT)
+    worker.systemd.start_no_block(paths.UPDATE_UNIT)
     assert job_state(worker).due == ("restart of the updated Engine",)
     drained_at_restart = None
     for _ in rounds(world, 15):
@@ -598,7 +603,7 @@ def test_consul_and_nodeagent_are_updated_without_a_drain() -> None:
     for machine in world.machines.values():
         machine.images.builds[machine.spec.consul.image] += 1
         machine.clock.on_wait = partial(run_agent, machine)  # while the unit runs
-        machine.systemd.begin(paths.UPDATE_UNIT)
+        machine.systemd.start_no_block(paths.UPDATE_UNIT)
     for _ in rounds(world, 40):
         assert drained(world) == set()
     for machine in world.machines.values():
@@ -612,7 +617,7 @@ def offer_release(world: World, sha256: str) -> None:
         pass
     for machine in world.machines.values():
         machine.web.contents = {f"http://10.10.0.12:8310/{sha256}": "a newer release"}
-        machine.systemd.begin(paths.UPDATE_UNIT)
+        machine.systemd.start_no_block(paths.UPDATE_UNIT)
     for _ in rounds(world, 40):
         pass
 
@@ -680,18 +685,18 @@ def test_a_worker_does_not_choose_the_numbers_of_slots() -> None:
 def test_other_programs_are_kept_from_restarting_an_engine() -> None:
     world = updated_cluster()
     worker = world.machines["worker21"]
-    readers = list(GUARDS)
+    readers = list(EXCLUSION_FILES)
     worker.files.texts[readers[0]] = ""
     worker.files.directories.add(readers[1])
     cycle(worker)
-    for path, text in GUARDS.values():
+    for path, text in EXCLUSION_FILES.values():
         assert worker.files.read(path) == text
     assert STEP.undo is not None
     reset = STEP.undo(worker.spec, STEP.observe(worker.spec, worker.host))
-    assert reset.changes == tuple(RemoveFile(path) for path, _ in GUARDS.values())
+    assert reset.changes == tuple(RemoveFile(path) for path, _ in EXCLUSION_FILES.values())
     worker.spec = make_spec("worker")
     cycle(worker)
-    for path, _ in GUARDS.values():
+    for path, _ in EXCLUSION_FILES.values():
         assert worker.files.read(path) is None
     assert not worker.files.exists(paths.UPDATES)
     assert "nodeagent/demo/nodes/worker21/updates" not in world.kv
@@ -729,8 +734,8 @@ def test_records_keep_the_keys_that_other_releases_read() -> None:
     parsed_report = UpdateReport.parse(report)
     assert parsed_report is not None
     assert parsed_report.dump() == report
-    assert Turn.parse(slot_text).dump() == slot_text
-    assert Work.parse(job).dump() == job
+    assert UpdateSlot.parse(slot_text).dump() == slot_text
+    assert UpdateJobState.parse(job).dump() == job
 
 
 def test_a_unit_that_crashes_is_a_failed_update() -> None:
@@ -741,7 +746,7 @@ def test_a_unit_that_crashes_is_a_failed_update() -> None:
     with contextlib.suppress(StopIteration):
         for _ in rounds(world, 10):
             pass
-    assert slot(world).trouble == "worker21: nodeagent-update.service fails: MemoryError"
+    assert slot(world).problem == "worker21: nodeagent-update.service fails: MemoryError"
     unit = victim.systemd.units[paths.UPDATE_UNIT]
     assert unit == replace(unit, active="failed")
     assert isinstance(unit, Unit)

@@ -19,7 +19,7 @@ from nodeagent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.machine.model import Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.leave.departure_state import DepartureState
-from nodeagent.operations.leave.leave_cluster import ROLE_STEP, diff, leave
+from nodeagent.operations.leave.leave_cluster import ROLE_STEP, diff, leave_step
 from nodeagent.operations.leave.role_change import change_role
 from nodeagent.spec import secrets
 from nodeagent.steps.node import identity
@@ -378,7 +378,7 @@ def depart(
     *,
     without_quorum: bool = False,
 ) -> Cycle:
-    steps = (leave(without_quorum=without_quorum),)
+    steps = (leave_step(without_quorum=without_quorum),)
     return run_cycle(machine.spec, machine.host, steps, lambda _: None, apply)
 
 
@@ -567,7 +567,7 @@ def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
     assert not server.consul.is_server
     assert "nodeagent/demo/servers/server13" not in world.kv
     key = server_secrets().cluster_key.reveal()
-    derived = secrets.token(PKI, server_secrets().cluster_key, "server token").reveal()
+    derived = secrets.derive_token(PKI, server_secrets().cluster_key, "server token").reveal()
     texts = server.files.texts.items()
     assert [str(path) for path, text in texts if key in text or derived in text] == []
     assert not server.files.exists(paths.ORIGINALS / "secrets.json.1f2e")
@@ -652,7 +652,7 @@ def test_a_node_of_a_classic_swarm_leaves_killed_anywhere(name: str) -> None:
 def rename(machine: Machine, name: str, lasting: str = "") -> None:
     """`hostnamectl set-hostname NAME`; or by DHCP, for now."""
     machine.hostname = name
-    machine.files.texts[identity.HOSTNAME] = f"{lasting or name}\n"
+    machine.files.texts[identity.HOSTNAME_FILE] = f"{lasting or name}\n"
 
 
 def converge_fully(world: World, machine: Machine, tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from nodeagent.errors import AnotherKey, NotReached
-from nodeagent.features.backups.restore_source import Source
+from nodeagent.errors import HostKeyMismatch, LoginError
+from nodeagent.features.backups.restore_source import RestoreSource
 from nodeagent.operations.provision import bootstrap, cloud_config, machine_list
 from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.spec import secrets, spec
@@ -50,7 +50,7 @@ class FakeShell:
     commands: list[tuple[str, str]] = field(default_factory=list)
     probed: list[str] = field(default_factory=list)
 
-    def known_key(self, machine: str) -> str:
+    def known_host_key(self, machine: str) -> str:
         return self.remotes[machine].key
 
     def run(
@@ -59,12 +59,12 @@ class FakeShell:
         assert timeout_s > 0
         remote = self.remotes[machine]
         if remote.has_another_key:
-            raise AnotherKey(machine, "SHA256:new", f"ssh-keygen -R {machine}")
+            raise HostKeyMismatch(machine, "SHA256:new", f"ssh-keygen -R {machine}")
         if remote.login_error != "Connection refused":  # then somebody is there
             remote.key = f"ED25519 of {machine}"
         if remote.refuses:
             remote.refuses -= 1
-            raise NotReached("log in to", machine, remote.login_error)
+            raise LoginError("log in to", machine, remote.login_error)
         remote.key = f"ED25519 of {machine}"
         word = command.split()[0]
         self.commands.append((machine, word))
@@ -76,14 +76,16 @@ class FakeShell:
                     file = archive.extractfile(entry)
                     assert file is not None
                     remote.installed[f"/{entry.name}"] = file.read().decode()
-            remote.about.setdefault("spec", remote.installed.get(f"{cloud_config.STAGE}/node.yaml"))
+            remote.about.setdefault(
+                "spec", remote.installed.get(f"{cloud_config.STAGING_DIRECTORY}/node.yaml")
+            )
         if command.startswith("nodeagent user-data"):
             return self.user_data or _user_data(
                 remote, "server" if "server" in arguments else "worker"
             )
         return ""
 
-    def is_open(self, machine: str, port: int) -> bool:
+    def is_port_reachable(self, machine: str, port: int) -> bool:
         assert port == 2377
         self.probed.append(machine)
         node = spec_of(self.remotes.get(machine, Remote({})))
@@ -107,7 +109,7 @@ def _user_data(server: Remote, role: Role) -> str:
     assert node.is_server, "only a server can do that"
     if not node.is_secured:
         return cloud_config.render(node, role, None)
-    text = server.installed[f"{cloud_config.STAGE}/secrets.json"]
+    text = server.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
     keys = secrets.parse(text, "secrets.json", "server", PKI)
     assert isinstance(keys, secrets.ServerSecrets)
     return cloud_config.render(
@@ -139,7 +141,7 @@ class Rig:
     servers: Sequence[str] = ()
     program: str = "nodeagent-x86_64.pyz"
     may_be_open: bool = False
-    source: Source | None = None
+    source: RestoreSource | None = None
 
     def run(self, text: str | None = None) -> list[Path]:
         self.text = self.text if text is None else text

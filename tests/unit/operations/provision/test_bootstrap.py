@@ -40,12 +40,12 @@ def test_machines_become_a_cluster() -> None:
     server, worker = lab.shell.remotes.values()
     assert spec_of(server) == {
         **{"cluster": "demo", "servers": 1, "address": "metadata:private", "join": ["10.0.0.1"]},
-        **{"consul": {"image": spec.NEW_IMAGE}, "role": "server"},
+        **{"consul": {"image": spec.NEW_CONSUL_IMAGE}, "role": "server"},
     }
     assert spec_of(worker)["role"] == "worker"
-    assert "cluster_key" in server.installed[f"{cloud_config.STAGE}/secrets.json"]
-    assert "cluster_key" not in worker.installed[f"{cloud_config.STAGE}/secrets.json"]
-    config = json.loads(worker.installed[f"{cloud_config.STAGE}/bootstrap.json"])
+    assert "cluster_key" in server.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
+    assert "cluster_key" not in worker.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
+    config = json.loads(worker.installed[f"{cloud_config.STAGING_DIRECTORY}/bootstrap.json"])
     assert config["servers"] == f"10.0.0.1:{paths.FILES_PORT}"
     sent = [machine for machine, word in lab.shell.commands if word == "mkdir"]
     assert sent == ["203.0.113.1"], "the program goes to one server"

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from nodeagent.errors import NodeagentError
-from nodeagent.features.backups.restore_source import open_here
+from nodeagent.features.backups.restore_source import open_local_file
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools
 from nodeagent.operations.provision import machine_list
 from tests.unit.fakes import PKI
@@ -121,7 +121,7 @@ def a_backup(lab: Rig) -> None:
     keys = Path("demo/secrets.json")
     lab.files.write(keys, (kept / keys.name).read_text("utf-8"), 0o600)
     file = kept / "format-1.backup"
-    lab.source = open_here(file, "demo", keys, LocalBackupTools(), lab.files, PKI)
+    lab.source = open_local_file(file, "demo", keys, LocalBackupTools(), lab.files, PKI)
 
 
 def option(name: str, value: object) -> Fault:

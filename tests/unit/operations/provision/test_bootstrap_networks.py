@@ -36,7 +36,9 @@ def taken_by(remote: Remote) -> str:
 
 
 def has_key(remote: Remote) -> bool:
-    return "cluster_key" in remote.installed.get(f"{cloud_config.STAGE}/secrets.json", "")
+    return "cluster_key" in remote.installed.get(
+        f"{cloud_config.STAGING_DIRECTORY}/secrets.json", ""
+    )
 
 
 @pytest.mark.parametrize(

@@ -189,8 +189,8 @@ def only_for_servers(cluster_secrets: ServerSecrets) -> dict[str, bytes]:
         cluster_secrets.cluster_key,
         *(seed for rotated_seeds in cluster_secrets.rotated.values() for seed in rotated_seeds),
     }
-    tokens = [secrets.token(PKI, seed, "server token") for seed in seeds]
-    assert secrets.keys(cluster_secrets, PKI).server_token in tokens
+    tokens = [secrets.derive_token(PKI, seed, "server token") for seed in seeds]
+    assert secrets.derive_keys(cluster_secrets, PKI).server_token in tokens
     for number, seed in enumerate(seeds):
         raw = base64.b64decode(seed.reveal())
         texts[f"seed {number}"] = raw

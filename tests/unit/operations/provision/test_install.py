@@ -19,7 +19,7 @@ from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.provision import install
-from nodeagent.operations.provision.install import PENDING_MARKER, Program
+from nodeagent.operations.provision.install import PENDING_MARKER, ProgramLocation
 from nodeagent.spec.secrets import dump, for_workers, new
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.fakes import FakeFiles
@@ -38,9 +38,9 @@ NEXT_SERVER = dump(replace(MADE, serial=2))
 NEXT_OTHER = dump(replace(new(PKI, 0), serial=2))
 WORKER = dump(for_workers(MADE, parse(SECURED, "test", Spec), PKI, 0))
 NEXT_WORKER = Secret(WORKER.reveal().replace('"serial": 0', '"serial": 2'))
-VENV = Program("/usr/bin/python3", Path("/opt/x"), Path("/opt/x"), False)
-NEWER = Program("/usr/bin/python3", Path("/opt/y"), Path("/opt/y"), False)
-RELEASE = Program(
+VENV = ProgramLocation("/usr/bin/python3", Path("/opt/x"), Path("/opt/x"), False)
+NEWER = ProgramLocation("/usr/bin/python3", Path("/opt/y"), Path("/opt/y"), False)
+RELEASE = ProgramLocation(
     "/usr/bin/python3",
     Path("/root/.shiv/nodeagent_1/site-packages"),
     Path("/opt/nodeagent/lib/9-1/site-packages"),
@@ -136,7 +136,7 @@ def run(
     secrets: Secret | None = None,
     *,
     start: bool = True,
-    program: Program = VENV,
+    program: ProgramLocation = VENV,
     kill_after: int | None = None,
 ) -> list[str]:
     """Make the changes of a plan, all or the first `kill_after`; return all their messages."""
@@ -338,10 +338,10 @@ def test_killed_after_any_change_the_next_run_makes_up_for_it(is_upgrade: bool) 
         assert run(node, **arguments) == [], kill_after
 
 
-def release(number: int) -> Program:
+def release(number: int) -> ProgramLocation:
     directory = f"{number}.0.0-{number}"
     source, target = Path(f"/root/.shiv/{directory}"), install.LIBRARY / directory / "site-packages"
-    return Program("/usr/bin/python3", source, target, True)
+    return ProgramLocation("/usr/bin/python3", source, target, True)
 
 
 @pytest.mark.parametrize("kill_after", [None, *range(8)])
@@ -630,7 +630,7 @@ def test_the_launcher_runs_the_program_it_names(self_contained: bool, tmp_path: 
     (tmp_path / "nodeagent").mkdir()
     (tmp_path / "nodeagent/__init__.py").touch()
     (tmp_path / "nodeagent/cli.py").write_text("def main() -> int:\n    return 42\n")
-    program = Program(sys.executable, tmp_path, tmp_path, self_contained)
+    program = ProgramLocation(sys.executable, tmp_path, tmp_path, self_contained)
     launcher = tmp_path / "launcher"
     launcher.write_text(program.launcher)
     launcher.chmod(0o755)
@@ -641,7 +641,7 @@ def test_the_launcher_runs_the_program_it_names(self_contained: bool, tmp_path: 
 
 def test_a_checkout_or_a_venv_is_referred_to_where_it_is() -> None:
     program = install.running_program()
-    assert program == Program(
+    assert program == ProgramLocation(
         sys.executable, Path(install.__file__).parents[3], Path(install.__file__).parents[3], False
     )
 
@@ -682,7 +682,7 @@ def test_what_the_installed_program_needs_elsewhere_is_said(
 ) -> None:
     """Who removes a virtual environment later would remove the agent with it."""
     target = RELEASE.target if self_contained else Path(source)
-    program = Program(python, Path(source), target, self_contained)
+    program = ProgramLocation(python, Path(source), target, self_contained)
     node = Node()
     node.files.write(program.source / "nodeagent/cli.py", "", 0o644)
     for _ in range(2):  # also where nothing is left to do

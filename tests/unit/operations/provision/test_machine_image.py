@@ -157,7 +157,7 @@ def test_a_clones_spec_need_not_say_where_the_baked_image_came_from() -> None:
     )
     machine.images.registry.clear()
     state = consul.observe(machine.spec, machine.host)
-    assert consul.program(machine.spec, state) is None
+    assert consul.install_image_or_binary(machine.spec, state) is None
     assert new_machines._image_archive(machine.spec.consul, machine.host) == digest
 
 

@@ -29,7 +29,7 @@ from nodeagent.operations.recover.lost_quorum import (
 )
 from nodeagent.operations.recover.recovery_changes import MakeOnlyVoter, MoveDataAway, StopEngine
 from nodeagent.steps.consul import acl
-from nodeagent.steps.consul.quorum import LOST_FOR_GOOD_S
+from nodeagent.steps.consul.quorum import SUGGEST_RECOVER_AFTER_S
 from nodeagent.steps.records import kv_keys, swarm_record
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import assert_one_swarm
@@ -111,9 +111,9 @@ def assert_recovered(world: World) -> None:
     assert (swarm.managers, swarm.workers, swarm.services) == ({"server11"}, {"worker21"}, 1)
     assert swarm.departed == []
     assert set(survivor.consul.nodes()) == {"server11", "worker21"}
-    held = {acl.holder(token) for token in world.tokens.values()}
+    held = {acl.node_token_holder(token) for token in world.tokens.values()}
     assert held == {"", "worker21"}
-    keys = kv_keys.Keys(survivor.spec.key_prefix)
+    keys = kv_keys.KvKeys(survivor.spec.key_prefix)
     assert not {keys.server(name) for name in BOTH} & set(world.kv)
 
 
@@ -130,7 +130,7 @@ def test_one_of_three_survives_and_two_new_ones_come() -> None:
         "10.10.0.13"
     )
     assert cycles(survivor) == [waiting]
-    survivor.clock.t += LOST_FOR_GOOD_S
+    survivor.clock.t += SUGGEST_RECOVER_AFTER_S
     assert cycles(survivor) == [f"{waiting}; if servers are gone for good: nodeagent recover"]
     lines = run(survivor, asked(*BOTH))
     assert_recovered(world)
@@ -399,7 +399,7 @@ def test_the_agent_does_nothing_meanwhile() -> None:
     survivor = world.machines["server11"]
 
     def apply(change: Change, host: Host) -> None:
-        assert survivor.files.is_held(paths.LOCK)
+        assert survivor.files.is_locked(paths.LOCK)
         apply_change(change, host)
 
     run(survivor, asked(*BOTH), apply)
@@ -561,7 +561,7 @@ def test_an_engine_that_takes_longer_to_stop_than_a_call_is_waited_for(
 def test_another_swarm_is_not_taken_over() -> None:
     world = cluster()
     survivor = world.machines["server11"]
-    keys = swarm_record.Keys.of(survivor.spec)
+    keys = swarm_record.SwarmKeys.from_spec(survivor.spec)
     record = json.loads(world.kv[keys.state].value) | {"swarm_id": "another"}
     world.kv[keys.state] = replace(world.kv[keys.state], value=json.dumps(record))
     world.swarms[survivor.engine.swarm_id].services = 1

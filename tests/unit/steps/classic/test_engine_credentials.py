@@ -27,7 +27,7 @@ from nodeagent.spec.secrets import PURPOSES, NodeTokens, ServerSecrets
 from nodeagent.spec.worker_requests import EngineRequest, request_id
 from nodeagent.steps.classic import engine_credentials, engine_port, membership
 from nodeagent.steps.consul import acl
-from nodeagent.steps.engine.engine_state import Pending
+from nodeagent.steps.engine.engine_state import PendingAction
 from nodeagent.steps.records import kv_keys
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.expect import plan_lines
@@ -48,7 +48,7 @@ CLASSIC = "20.10.5+dfsg1"
 NAMES = ("identity", "kernel", "secrets", "dns", "consul", "port", "engine", "quorum", "guard")
 THESE = tuple(step for step in STEPS if step.name in (*NAMES, "access", "signing"))
 SPEC = make_spec(servers=1)
-KEYS = kv_keys.Keys(SPEC.key_prefix)
+KEYS = kv_keys.KvKeys(SPEC.key_prefix)
 OTHER = secrets.new(PKI, NOW)  # another cluster
 MADE_UP = Secret("made up")
 DAY = 86400.0
@@ -56,8 +56,8 @@ DAY = 86400.0
 
 def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None) -> Cycle:
     result = run_cycle(machine.spec, machine.host, THESE, lambda _: None, apply)
-    pending = Pending.parse(machine.files.read(paths.ENGINE_RESTART_PENDING))
-    began_s = machine.systemd.units[paths.ENGINE_UNIT].began_s
+    pending = PendingAction.parse(machine.files.read(paths.ENGINE_RESTART_PENDING))
+    began_s = machine.systemd.units[paths.ENGINE_UNIT].started_at_s
     if pending and pending.kind == "restart" and pending.at_s > 0 and began_s <= pending.at_s:
         machine.systemd.restart(paths.ENGINE_UNIT)  # as the step `restart` does with the lock
     return result
@@ -152,7 +152,7 @@ def test_every_engine_has_its_token_and_its_certificate() -> None:
         assert (
             registered.description == f"nodeagent engine {machine.name} {request_id(Secret(token))}"
         )
-        assert machine.files.exists(paths.STORE_READY)
+        assert machine.files.exists(paths.CLUSTER_STORE_READY)
         assert machine.systemd.restarts == 1
     assert shown(server(world))[1] == shown(worker(world))[1]
 
@@ -171,7 +171,12 @@ def test_what_an_engines_token_allows() -> None:
     text = json.dumps(json.loads(machine.files.texts[paths.CONSUL_TOKENS]) | {"token": token})
     machine.files.write(paths.CONSUL_TOKENS, text, 0o600)
     assert machine.consul.transact(Op("set", "docker/swarm/nodes/10.10.0.21:2376", "x"))
-    for key in (KEYS.state, KEYS.engine_request("worker21"), "elsewhere", membership.LEADER):
+    for key in (
+        KEYS.server_secrets,
+        KEYS.engine_request("worker21"),
+        "elsewhere",
+        membership.LEADER_KEY,
+    ):
         assert denied(lambda key=key: machine.consul.transact(Op("set", key, "x")))  # type: ignore[misc]
     assert machine.consul.get("nodeagent/") == {}
     assert denied(machine.consul.tokens)
@@ -180,7 +185,7 @@ def test_what_an_engines_token_allows() -> None:
 
 def test_a_worker_keeps_its_key_to_itself() -> None:
     world = cluster()
-    [key] = secrets.parts(shown(worker(world))[0], "PRIVATE KEY")
+    [key] = secrets.pem_blocks(shown(worker(world))[0], "PRIVATE KEY")
     middle = key.splitlines()[1]
     assert middle not in "".join(entry.value for entry in world.kv.values())
     assert middle not in "".join(server(world).files.texts.values())
@@ -201,7 +206,7 @@ def test_native_signs_nothing() -> None:
 
 
 def accepted(pem: str, authorities: str, *, as_client: bool, address: str = "10.10.0.21") -> bool:
-    [first, *_] = secrets.parts(pem, "CERTIFICATE")
+    [first, *_] = secrets.pem_blocks(pem, "CERTIFICATE")
     store = verification.Store(x509.load_pem_x509_certificates(authorities.encode()))
     now = datetime.datetime.fromtimestamp(NOW + 2000, datetime.timezone.utc)
     policy = verification.PolicyBuilder().store(store).time(now)
@@ -249,7 +254,8 @@ def test_nothing_else_opens_an_engine() -> None:
         assert not accepted(pem, authorities, as_client=True), name
         assert not accepted(pem, authorities, as_client=False), name
         assert not any(
-            PKI.is_signed(pem, authority) for authority in secrets.parts(authorities, "CERTIFICATE")
+            PKI.is_signed(pem, authority)
+            for authority in secrets.pem_blocks(authorities, "CERTIFICATE")
         )
 
 
@@ -280,7 +286,7 @@ def request(
     **answer: str,
 ) -> EngineRequest:
     request_and_key = PKI.request("x").reveal()
-    [signing_request] = secrets.parts(request_and_key, "CERTIFICATE REQUEST")
+    [signing_request] = secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")
     token = secrets.engine_token(secret, node)
     return EngineRequest(
         id=id_ or request_id(token),
@@ -352,9 +358,11 @@ def junk(world: World) -> None:
 def proved_by_nobody() -> str:
     """A request with another's key in it: its signature is wrong."""
     request_and_key = PKI.request("x").reveal()
-    raw = x509.load_pem_x509_csr(secrets.parts(request_and_key, "CERTIFICATE REQUEST")[0].encode())
+    raw = x509.load_pem_x509_csr(
+        secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")[0].encode()
+    )
     other = x509.load_pem_x509_csr(
-        secrets.parts(PKI.request("x").reveal(), "CERTIFICATE REQUEST")[0].encode()
+        secrets.pem_blocks(PKI.request("x").reveal(), "CERTIFICATE REQUEST")[0].encode()
     )
     whole = raw.public_bytes(serialization.Encoding.DER)
     begin = whole.index(raw.tbs_certrequest_bytes)
@@ -646,7 +654,7 @@ def answered_with_junk(world: World) -> None:
 
 def answered_for_another_key(world: World) -> None:
     request_and_key = PKI.request("x").reveal()
-    [text] = secrets.parts(request_and_key, "CERTIFICATE REQUEST")
+    [text] = secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")
     authorities = secrets.engine_authorities(server_secrets(), PKI)
     pem = PKI.sign(*authorities[0], text, ("worker21",), ("10.10.0.21",), 1e8, NOW)
     alter(certificate=pem)(world)
@@ -692,7 +700,7 @@ def answered_for_another_key(world: World) -> None:
             without(paths.ENGINE_REQUEST), [key("there is none")], id="its-key-was-removed"
         ),
         pytest.param(without(paths.ENGINE_SIGNED), [TAKE], id="the-answer-was-removed"),
-        pytest.param(without(paths.STORE_READY), [READY], id="after-a-boot"),
+        pytest.param(without(paths.CLUSTER_STORE_READY), [READY], id="after-a-boot"),
         pytest.param(moved, [key("the one here names another node")], id="it-has-another-address"),
         pytest.param(moved_with_a_new_key, [ASK], id="killed-after-the-new-key"),
         pytest.param(
@@ -829,7 +837,7 @@ def test_a_key_is_rotated_and_engines_and_managers_know_each_other_at_every_inst
         return
     for name, (certificate, authorities, token) in after.items():
         assert token == before[name][2]
-        assert len(secrets.parts(authorities, "CERTIFICATE")) == 1
+        assert len(secrets.pem_blocks(authorities, "CERTIFICATE")) == 1
         assert accepted(
             certificate, authorities, as_client=False, address=world.machines[name].address
         )
@@ -876,8 +884,8 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
 def test_a_worker_named_node_is_nobody_elses_engine() -> None:
     """The description of one kind of token is not mistaken for that of another."""
     token = acl.engine_token(SPEC, "node", "0123456789abcdef")
-    assert acl.holder(token) == ""
-    assert acl.engine_holder(token) == "node"
+    assert acl.node_token_holder(token) == ""
+    assert acl.engine_token_holder(token) == "node"
     entry_ = {"x": replace(token, accessor="x")}
     assert list(acl.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
 
@@ -894,4 +902,4 @@ def test_the_servers_secrets_say_all_and_a_workers_say_nothing_of_these_cas() ->
     seeds = [seed.reveal() for seed, _ in secrets.engine_authorities(kept, PKI)]
     assert len(seeds) == 1
     assert seeds[0] not in secrets.dump(worker_secrets()).reveal()
-    assert engine_port.token(worker(cluster()).host) is not None
+    assert engine_port.read_engine_token(worker(cluster()).host) is not None

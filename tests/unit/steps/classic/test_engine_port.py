@@ -13,14 +13,14 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import run_cycle, undo_steps
 from nodeagent.converge.plan import AnyStep
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine.model import Unit, Word
+from nodeagent.machine.model import CommandWord, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets, engine_authorities
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.consul import secret_files
 from nodeagent.steps.engine import step as engine
-from nodeagent.steps.engine.engine_state import Pending
+from nodeagent.steps.engine.engine_state import PendingAction
 from tests.unit.branches import Apply, Killed, killed_at_each_change, killer
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, PKI, Machine, World, make_spec, server_secrets, worker_secrets
@@ -67,7 +67,7 @@ def signed(machine: Machine, kept: ServerSecrets | None = None, address: str = "
     """What servers answer to a worker's request."""
     request_and_key = PKI.request(machine.name).reveal()
     [request], [key] = (
-        secrets.parts(request_and_key, kind) for kind in ("CERTIFICATE REQUEST", "PRIVATE KEY")
+        secrets.pem_blocks(request_and_key, kind) for kind in ("CERTIFICATE REQUEST", "PRIVATE KEY")
     )
     authorities = engine_authorities(kept or server_secrets(), PKI)
     certificate = PKI.sign(
@@ -75,7 +75,7 @@ def signed(machine: Machine, kept: ServerSecrets | None = None, address: str = "
         request,
         (machine.name,),
         (address or machine.address,),
-        secrets.ENGINE_LIFETIME_S,
+        secrets.ENGINE_CERTIFICATE_LIFETIME_S,
         machine.clock.now(),
     )
     return "".join((certificate, key, *(pem for _, pem in authorities)))
@@ -96,7 +96,7 @@ def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None)
     return next((step.message for step in result.results if step.state != "done"), "done")
 
 
-def settled(role: str = "server", **spec: object) -> Machine:
+def converged(role: str = "server", **spec: object) -> Machine:
     machine = node(role, version=CLASSIC, **spec)
     run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
     if role == "worker":
@@ -178,12 +178,12 @@ def test_a_workers_first_boot() -> None:
 
 
 def test_what_the_engine_is_given() -> None:
-    machine = settled()
+    machine = converged()
     shown = machine.systemd.port
     assert shown is not None
     texts = machine.files.texts
     assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
-    assert Secret(shown.token) == engine_port.token(machine.host)
+    assert Secret(shown.token) == engine_port.read_engine_token(machine.host)
     own = NodeTokens.parse(texts[paths.NODE_TOKEN])
     assert shown.token != own.recovery.reveal()
     secret_files = [*machine.files.modes]
@@ -197,11 +197,13 @@ def test_what_the_engine_is_given() -> None:
 
 def test_no_token_before_there_is_one() -> None:
     machine = node()
-    assert engine_port.token(machine.host) is None
+    assert engine_port.read_engine_token(machine.host) is None
 
 
 def test_no_two_engines_have_the_same_token() -> None:
-    tokens = [engine_port.token(settled(role).host) for role in ("server", "worker") * 2]
+    tokens = [
+        engine_port.read_engine_token(converged(role).host) for role in ("server", "worker") * 2
+    ]
     assert len(set(tokens)) == 4
     assert None not in tokens
 
@@ -246,21 +248,26 @@ def of_another_cluster(machine: Machine) -> None:
 
 
 def without_its_key(machine: Machine) -> None:
-    [text] = secrets.parts(machine.files.texts[paths.ENGINE_CERTIFICATE], "CERTIFICATE")
+    [text] = secrets.pem_blocks(machine.files.texts[paths.ENGINE_CERTIFICATE], "CERTIFICATE")
     machine.files.write(paths.ENGINE_CERTIFICATE, text, 0o600)
 
 
 def with_anothers_key(machine: Machine) -> None:
     text = machine.files.texts[paths.ENGINE_CERTIFICATE]
     other = PKI.request("x").reveal()
-    [certificate], [key] = secrets.parts(text, "CERTIFICATE"), secrets.parts(other, "PRIVATE KEY")
+    [certificate], [key] = (
+        secrets.pem_blocks(text, "CERTIFICATE"),
+        secrets.pem_blocks(other, "PRIVATE KEY"),
+    )
     machine.files.write(paths.ENGINE_CERTIFICATE, certificate + key, 0o600)
 
 
 def command(*arguments: str) -> Alteration:
     def change(machine: Machine) -> None:
         unit = machine.systemd.units[paths.ENGINE_UNIT]
-        line = tuple(Word(argument, "docker.service") for argument in ("dockerd", *arguments))
+        line = tuple(
+            CommandWord(argument, "docker.service") for argument in ("dockerd", *arguments)
+        )
         machine.systemd.units[paths.ENGINE_UNIT] = replace(unit, command=line)
 
     return change
@@ -277,7 +284,7 @@ def socket(active: str, enabled: str = "enabled") -> Alteration:
 
 def stopped_before_a_restart(machine: Machine) -> None:
     socket("inactive")(machine)
-    machine.files.write(paths.ENGINE_RESTART_PENDING, Pending("restart", 9.0).dump(), 0o600)
+    machine.files.write(paths.ENGINE_RESTART_PENDING, PendingAction("restart", 9.0).dump(), 0o600)
 
 
 NO_FD = [
@@ -375,7 +382,7 @@ def closed(active: str) -> list[str]:
     ],
 )
 def test_a_server_that_was_all_right(change: Alteration, expected: list[str]) -> None:
-    machine = settled()
+    machine = converged()
     change(machine)
     assert plan(machine) == expected
 
@@ -426,7 +433,7 @@ SIGN = ["wait this node to be admitted to Consul"]
     ],
 )
 def test_a_worker_that_was_all_right(change: Alteration, expected: list[str]) -> None:
-    machine = settled("worker")
+    machine = converged("worker")
     change(machine)
     assert plan(machine) == expected
 
@@ -442,7 +449,7 @@ def test_near_the_end_of_its_ca_a_server_does_not_issue_again_and_again() -> Non
 
 def test_a_change_of_what_the_engine_reads_restarts_it_once() -> None:
     for change, is_restarted in ((at(183 * DAY), True), (renamed, True), (at(1), False)):
-        machine = settled()
+        machine = converged()
         before = machine.systemd.restarts
         change(machine)
         for _ in range(3):
@@ -451,11 +458,11 @@ def test_a_change_of_what_the_engine_reads_restarts_it_once() -> None:
         shown = machine.systemd.port
         assert shown is not None
         assert shown.certificate == machine.files.texts[paths.ENGINE_CERTIFICATE]
-        assert Secret(shown.token) == engine_port.token(machine.host)
+        assert Secret(shown.token) == engine_port.read_engine_token(machine.host)
 
 
 def test_a_new_address_is_where_the_port_is_after_the_restart() -> None:
-    machine = settled()
+    machine = converged()
     moved(machine)
     for _ in range(3):
         cycle(machine)
@@ -471,7 +478,7 @@ def other_cas(machine: Machine) -> None:
 
 
 def waiting_for_a_restart(machine: Machine) -> None:
-    machine.files.write(paths.ENGINE_RESTART_PENDING, Pending("restart", 5.0).dump(), 0o600)
+    machine.files.write(paths.ENGINE_RESTART_PENDING, PendingAction("restart", 5.0).dump(), 0o600)
 
 
 @pytest.mark.parametrize(
@@ -480,7 +487,7 @@ def waiting_for_a_restart(machine: Machine) -> None:
         pytest.param(at(0), True, id="nothing-happened"),
         pytest.param(other_cas, False, id="a-new-ca-is-not-known-to-the-engine"),
         pytest.param(waiting_for_a_restart, False, id="the-engine-has-not-read-it"),
-        pytest.param(write(paths.PORT_PENDING, "files\n"), False, id="killed-in-the-middle"),
+        pytest.param(write(paths.ENGINE_PORT_PENDING, "files\n"), False, id="killed-in-the-middle"),
         pytest.param(without(paths.ENGINE_CERTIFICATE), False, id="no-certificate"),
         pytest.param(
             lambda machine: setattr(machine.program, "installed_version", "26.1.5"),
@@ -490,7 +497,7 @@ def waiting_for_a_restart(machine: Machine) -> None:
     ],
 )
 def test_whether_the_port_shows_the_cas_of_the_secrets(change: Alteration, expected: bool) -> None:
-    machine = settled()
+    machine = converged()
     change(machine)
     loaded, _ = secret_files.read_node_secrets(machine.spec, machine.host)
     assert engine_port.is_up_to_date(machine.spec, machine.host, loaded) is expected
@@ -518,12 +525,12 @@ def to_native(machine: Machine) -> None:
 BEFORE: dict[str, tuple[Callable[[], Machine], Alteration]] = {
     "fresh-server": (node, lambda _: None),
     "fresh-worker": (lambda: node("worker"), with_answer),
-    "renewal": (settled, at(183 * DAY)),
-    "worker-renewal": (lambda: settled("worker"), with_answer),
-    "another-address": (settled, moved),
-    "another-ca": (settled, with_secrets(SWITCHED)),
-    "another-ca-of-a-worker": (lambda: settled("worker"), answered_anew),
-    "to-native": (settled, to_native),
+    "renewal": (converged, at(183 * DAY)),
+    "worker-renewal": (lambda: converged("worker"), with_answer),
+    "another-address": (converged, moved),
+    "another-ca": (converged, with_secrets(SWITCHED)),
+    "another-ca-of-a-worker": (lambda: converged("worker"), answered_anew),
+    "to-native": (converged, to_native),
 }
 
 
@@ -563,7 +570,7 @@ def test_killed_after_any_change(start: str, rude: str) -> None:
             assert not shown.is_plain
             assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
             assert shown.authorities == texts[paths.ENGINE_AUTHORITIES]
-            assert Secret(shown.token) == engine_port.token(machine.host)
+            assert Secret(shown.token) == engine_port.read_engine_token(machine.host)
             assert shown.address == f"{machine.address}:2376"
 
     assert killed_at_each_change(scenario) > 4
@@ -596,7 +603,7 @@ OURS = (
 
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_in_a_native_swarm_it_takes_itself_away(role: str) -> None:
-    machine = settled(role)
+    machine = converged(role)
     before = machine.systemd.restarts
     to_native(machine)
     assert plan(machine) == [
@@ -617,7 +624,7 @@ def test_in_a_native_swarm_it_takes_itself_away(role: str) -> None:
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_undo_restarts_the_engine_and_leaves_nothing(role: str) -> None:
     for count in range(40):
-        machine = settled(role)
+        machine = converged(role)
         steps: tuple[AnyStep, ...] = (engine.STEP, engine_port.STEP)
         undone = tuple(
             replace(step, requires=(), diff=step.undo, undo=None) for step in steps if step.undo
@@ -636,13 +643,13 @@ def test_undo_restarts_the_engine_and_leaves_nothing(role: str) -> None:
         assert result.results[-1].message == "the Engine has no port from nodeagent"
         assert machine.systemd.port is None
         assert not set(OURS) & {*machine.files.texts, *machine.files.links}
-        assert not machine.files.exists(paths.PORT_PENDING)
+        assert not machine.files.exists(paths.ENGINE_PORT_PENDING)
     else:
         raise AssertionError("it never comes to an end")
 
 
 def test_secrets_that_have_gone_are_missed_and_not_died_of() -> None:
-    machine = settled()
+    machine = converged()
     machine.files.remove(paths.NODE_TOKEN)
     with pytest.raises(HostError, match="node-token"):
         engine_port.observe(machine.spec, machine.host)

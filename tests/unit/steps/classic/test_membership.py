@@ -18,9 +18,9 @@ from nodeagent.machine.model import ContainerState, EngineInfo, Entry, ManagerIn
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.classic.membership import (
-    JOIN,
-    LEADER,
-    MANAGER,
+    JOIN_CONTAINER,
+    LEADER_KEY,
+    MANAGER_CONTAINER,
     MembershipState,
     container_definitions,
 )
@@ -149,7 +149,9 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             WORKER, replace(MEMBER, containers={}), [RUN_JOIN], id="worker-first-time"
         ),
         pytest.param(
-            SERVER, replace(PRIMARY, containers={JOIN: running(SERVER)[JOIN]}), [RUN_MANAGER],
+            SERVER,
+            replace(PRIMARY, containers={JOIN_CONTAINER: running(SERVER)[JOIN_CONTAINER]}),
+            [RUN_MANAGER],
             id="killed-between-the-two",
         ),
         pytest.param(
@@ -170,28 +172,29 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
             id="a-server-became-a-worker",
         ),
         pytest.param(
-            SERVER, changed(PRIMARY, MANAGER, status="exited"),
+            SERVER, changed(PRIMARY, MANAGER_CONTAINER, status="exited"),
             ["do start container swarm-manager in the System Engine"], id="manager-stopped",
         ),
         pytest.param(
-            SERVER, changed(PRIMARY, JOIN, status="restarting", restarts=2),
+            SERVER, changed(PRIMARY, JOIN_CONTAINER, status="restarting", restarts=2),
             ["wait container swarm-join to restart"], id="ended-twice",
         ),
         pytest.param(
             SERVER,
-            changed(PRIMARY, JOIN, status="restarting", restarts=3, last_lines=("a", "no Consul")),
+            changed(PRIMARY, JOIN_CONTAINER, status="restarting", restarts=3,
+                    last_lines=("a", "no Consul")),
             ["block container swarm-join does not start: no Consul",
              "fix docker -H unix:///run/nodeagent-engine/docker.sock logs swarm-join"],
             id="crash-loop",
         ),
         pytest.param(
-            SERVER, changed(PRIMARY, MANAGER, status="restarting", restarts=3),
+            SERVER, changed(PRIMARY, MANAGER_CONTAINER, status="restarting", restarts=3),
             ["block container swarm-manager does not start: its log is empty",
              "fix docker -H unix:///run/nodeagent-engine/docker.sock logs swarm-manager"],
             id="crash-loop-with-an-empty-log",
         ),
         pytest.param(
-            SERVER, changed(PRIMARY, MANAGER, status="running", restarts=7),
+            SERVER, changed(PRIMARY, MANAGER_CONTAINER, status="running", restarts=7),
             [f"done primary of classic Swarm (primary {ME}), 3 of 3 Engines healthy"],
             id="it-crashed-some-day-and-runs",
         ),
@@ -253,7 +256,7 @@ def test_plan(spec: NodeSpec, state: MembershipState, plan: list[str]) -> None:
 
 
 # Each mismatch: the observed state, its description, its grace period, and the remedy.
-RELEASE = f"do release {LEADER}"
+RELEASE = f"do release {LEADER_KEY}"
 RESTART = "do restart container swarm-manager in the System Engine: "
 NO_PRIMARY = "it knows of no primary, which is"
 NO_ROLE = "it takes itself for the primary, which is"
@@ -333,7 +336,9 @@ def test_another_mismatch_begins_anew(earlier: str, later: str) -> None:
     [
         pytest.param(PRIMARY, id="all-is-healthy"),
         pytest.param(replace(REPLICA, manager=None), id="the-manager-is-silent"),
-        pytest.param(changed(PRIMARY, MANAGER, status="exited"), id="the-manager-has-ended"),
+        pytest.param(
+            changed(PRIMARY, MANAGER_CONTAINER, status="exited"), id="the-manager-has-ended"
+        ),
         pytest.param(replace(PRIMARY, containers={}), id="the-manager-is-gone"),
     ],
 )
@@ -351,7 +356,7 @@ def test_a_manager_that_does_not_answer_and_leads_nobody_is_waited_for() -> None
 
 def test_a_lock_of_another_life_and_a_manager_that_crashes_is_left_to_its_time() -> None:
     state = changed(
-        replace(MISMATCHES["its-own-old-lock-is-in-its-way"][0]), MANAGER, status="exited"
+        replace(MISMATCHES["its-own-old-lock-is-in-its-way"][0]), MANAGER_CONTAINER, status="exited"
     )
     assert plan_lines(membership.diff(SERVER, state)) == [
         "do start container swarm-manager in the System Engine"
@@ -408,7 +413,7 @@ def test_a_worker_runs_no_manager() -> None:
     assert [
         container.name
         for container in container_definitions(WORKER, "10.10.0.21", "tls", Secret(TOKEN))
-    ] == [JOIN]
+    ] == [JOIN_CONTAINER]
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from nodeagent.machine.model import ContainerState, Entry, Op, Policy, Service, 
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import secrets
 from nodeagent.spec.secrets import NodeTokens, ServerSecrets
-from nodeagent.spec.worker_requests import ADMITTED, Request, request_id
+from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from nodeagent.steps.consul import acl, token_requests
 from nodeagent.steps.records import kv_keys, swarm_record
 from tests.unit.expect import plan_lines
@@ -38,7 +38,7 @@ from tests.unit.fakes import (
 )
 
 SPEC = make_spec(servers=1)
-KEYS = kv_keys.Keys(SPEC.key_prefix)
+KEYS = kv_keys.KvKeys(SPEC.key_prefix)
 GENERATION = worker_secrets().generation
 OTHER = secrets.new(PKI, NOW)  # another cluster
 TOKEN = Secret("6f1b9f0e-2d1c-4c55-9d64-0d7a3b1f2a11")
@@ -102,11 +102,11 @@ def request(
     authority: str = server_secrets().authorities[0],
     answer: str = "",
 ) -> str:
-    return Request(request_id(token), generation, PKI.seal(authority, token), answer).dump()
+    return TokenRequest(request_id(token), generation, PKI.seal(authority, token), answer).dump()
 
 
 def ask(world: World, node: str = "worker22", **values: object) -> None:
-    put(world, KEYS.first_request(node), request(**values))  # type: ignore[arg-type] # by name
+    put(world, KEYS.first_token_request(node), request(**values))  # type: ignore[arg-type] # by name
 
 
 def made_token(node: str = "worker22", of: str = GENERATION, id_: str = ID) -> str:
@@ -192,7 +192,7 @@ def brackets_without_end(world: World) -> None:
 
 
 def again_by_itself(world: World) -> None:
-    put(world, KEYS.next_request("worker21"), request())
+    put(world, KEYS.next_token_request("worker21"), request())
 
 
 def rotate_tokens(world: World) -> ServerSecrets:
@@ -210,12 +210,12 @@ def rotate_tokens(world: World) -> ServerSecrets:
     return kept
 
 
-NEXT = secrets.generation(PKI, OTHER.cluster_key)
+NEXT = secrets.token_generation(PKI, OTHER.cluster_key)
 
 
 def for_the_next_generation(world: World) -> None:
     rotate_tokens(world)
-    put(world, KEYS.next_request("worker21"), request(generation=NEXT))
+    put(world, KEYS.next_token_request("worker21"), request(generation=NEXT))
 
 
 def for_the_next_generation_in_anothers_name(world: World) -> None:
@@ -401,9 +401,9 @@ def newer(serial: int = 3) -> ServerSecrets:
 
 def test_newer_secrets_in_consul_replace_those_here() -> None:
     world = cluster()
-    put(world, KEYS.state, secrets.dump(newer()).reveal())
+    put(world, KEYS.server_secrets, secrets.dump(newer()).reveal())
     text = secrets.dump(secrets.for_workers(newer(), SPEC, PKI, NOW)).reveal()
-    put(world, KEYS.for_workers, text)
+    put(world, KEYS.worker_secrets, text)
     for machine, expected in (
         (server(world), secrets.dump(newer()).reveal()),
         (world.machines["worker21"], text),
@@ -421,7 +421,7 @@ def test_older_secrets_in_consul_are_none_of_ours(serial: int) -> None:
     world = cluster()
     machine = server(world)
     machine.files.write(paths.SECRETS, secrets.dump(newer(2)).reveal(), 0o600)
-    put(world, KEYS.state, secrets.dump(newer(serial)).reveal())
+    put(world, KEYS.server_secrets, secrets.dump(newer(serial)).reveal())
     assert acl.observe(SPEC, machine.host).newer_secrets is None
 
 
@@ -432,14 +432,15 @@ def test_older_secrets_in_consul_are_none_of_ours(serial: int) -> None:
 )
 def test_secrets_in_consul_that_cannot_be_read_block_and_are_not_shown(text: str) -> None:
     world = cluster()
-    put(world, KEYS.state, text)
+    put(world, KEYS.server_secrets, text)
     lines = plan(server(world))
     assert re.match(r"block Consul's nodeagent/demo/secrets/state(:1)?: ", lines[0])
     assert (
-        lines[1] == f"fix nodeagent consul kv delete {KEYS.state}, on a server: its own file counts"
+        lines[1]
+        == f"fix nodeagent consul kv delete {KEYS.server_secrets}, on a server: its own file counts"
     )
     assert worker_secrets().gossip_key.reveal() not in str(lines)
-    world.kv.pop(KEYS.state)  # what the fix does
+    world.kv.pop(KEYS.server_secrets)  # what the fix does
     assert plan(server(world)) == [DONE]
 
 
@@ -449,7 +450,7 @@ REPORT = "do report that this node uses the cluster's secrets no. 3"
 
 def with_newer(world: World) -> Machine:
     machine = server(world)
-    put(world, KEYS.state, secrets.dump(newer()).reveal())
+    put(world, KEYS.server_secrets, secrets.dump(newer()).reveal())
     machine.files.write(paths.SECRETS, secrets.dump(newer()).reveal(), 0o600)
     return machine
 
@@ -465,11 +466,13 @@ def test_what_is_new_is_used_before_it_is_published_and_reported() -> None:
     machine = with_newer(world)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
     shown = json.loads(machine.files.texts[paths.CONSUL_TOKENS])
-    token = secrets.keys(newer(), PKI).server_token
+    token = secrets.derive_keys(newer(), PKI).server_token
     assert token is not None
     # What the secrets step writes; the reload has still to come.
     machine.files.write(paths.CONSUL_RELOAD_PENDING, "", 0o600)
-    world.tokens["new"] = Token("new", (acl.MANAGEMENT,), acl.MASTER[0], token)
+    world.tokens["new"] = Token(
+        "new", (acl.MANAGEMENT_POLICY,), acl.MASTER_TOKEN_DESCRIPTIONS[0], token
+    )
     text = json.dumps(shown | {"serial": 3, "token": token.reveal()})
     machine.files.write(paths.CONSUL_TOKENS, text, 0o600)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
@@ -480,9 +483,9 @@ def test_what_is_new_is_used_before_it_is_published_and_reported() -> None:
     assert plan(machine) == [REPORT], "killed between the two"
     second.apply(machine.host)
     assert plan(machine)[0].startswith("done ")
-    published = secrets.parse(world.kv[KEYS.for_workers].value, "", "worker", PKI)
+    published = secrets.parse(world.kv[KEYS.worker_secrets].value, "", "worker", PKI)
     assert published.serial == 3
-    assert world.kv[KEYS.applied("server11")].value == "3"
+    assert world.kv[KEYS.applied_secrets("server11")].value == "3"
 
 
 # -- what a worker finds, and what follows
@@ -508,7 +511,7 @@ def worker(own: NodeTokens, entries: dict[str, str] | None = None, **changes: ob
 NEW = NodeTokens(Secret("recovery"), {GENERATION: TOKEN})
 ADMITTED_NODE = replace(NEW, in_use=GENERATION)
 ROTATING = NodeTokens(Secret("recovery"), {"old": Secret("x"), GENERATION: TOKEN}, "old")
-FIRST, FOLLOWING = KEYS.first_request("worker21"), KEYS.next_request("worker21")
+FIRST, FOLLOWING = KEYS.first_token_request("worker21"), KEYS.next_token_request("worker21")
 
 
 @pytest.mark.parametrize(
@@ -572,7 +575,7 @@ def test_a_worker_reports_which_secrets_it_uses() -> None:
     state = replace(state, loaded=replace(state.loaded, secrets=kept))
     assert plan_lines(acl.diff(machine.spec, state)) == [REPORT]
     for value, expected in (("2", [REPORT]), ("3", ["done this node has its own token in Consul"])):
-        entries = {KEYS.applied("worker21"): Entry(value, 5)}
+        entries = {KEYS.applied_secrets("worker21"): Entry(value, 5)}
         assert plan_lines(acl.diff(machine.spec, replace(state, entries=entries))) == expected
 
 
@@ -590,10 +593,10 @@ def test_what_is_asked_is_read_by_servers_alone() -> None:
     world = cluster()
     machine = newcomer(world)
     cycle(machine)
-    asked = world.kv[KEYS.first_request("worker22")].value
+    asked = world.kv[KEYS.first_token_request("worker22")].value
     own = NodeTokens.parse(machine.files.texts[paths.NODE_TOKEN]).tokens[GENERATION]
     assert own.reveal() not in asked
-    request_ = Request.parse(asked)
+    request_ = TokenRequest.parse(asked)
     assert request_ is not None
     assert PKI.unseal(server_secrets().cluster_key, request_.sealed) == own
     assert PKI.unseal(OTHER.cluster_key, request_.sealed) is None
@@ -622,17 +625,17 @@ def showing(machine: Machine, token: Secret) -> ConsulAgent:
 
 
 SECRET_KEYS = (
-    swarm_record.Keys.of(SPEC).manager_token,
-    KEYS.state,
-    KEYS.first_request("worker21"),
-    KEYS.applied("server11"),
-    KEYS.next_request("worker22"),
+    swarm_record.SwarmKeys.from_spec(SPEC).manager_token,
+    KEYS.server_secrets,
+    KEYS.first_token_request("worker21"),
+    KEYS.applied_secrets("server11"),
+    KEYS.next_token_request("worker22"),
 )
 NOT_TO_WRITE = (
     *SECRET_KEYS,
-    KEYS.for_workers,
-    swarm_record.Keys.of(SPEC).worker_entry,
-    swarm_record.Keys.of(SPEC).state,
+    KEYS.worker_secrets,
+    swarm_record.SwarmKeys.from_spec(SPEC).worker_entry,
+    swarm_record.SwarmKeys.from_spec(SPEC).state,
     f"{SPEC.key_prefix}nodes/worker210/secrets",
     f"{SPEC.key_prefix}nodes/worker21",
     f"{SPEC.key_prefix}worker/x",
@@ -656,14 +659,14 @@ def test_a_worker_reads_no_secret_of_others_and_writes_nothing_outside_its_own()
         for op in (Op("set", key, "x"), Op("cas", key, "x", index=index)):
             assert denied(functools.partial(thief.transact, op)), key
     assert world.kv == before
-    assert thief.transact(Op("set", KEYS.applied("worker21"), "x")), "its own it may"
+    assert thief.transact(Op("set", KEYS.applied_secrets("worker21"), "x")), "its own it may"
 
 
 def test_a_worker_has_no_way_to_the_managers_token_in_anything_it_can_read() -> None:
     world = cluster()
     manager = next(iter(world.swarms.values())).tokens[1]
     machine = world.machines["worker21"]
-    assert world.kv[swarm_record.Keys.of(SPEC).manager_token].value == manager
+    assert world.kv[swarm_record.SwarmKeys.from_spec(SPEC).manager_token].value == manager
     readable = [entry.value for entry in machine.consul.get("").values()]
     assert manager not in "".join((*readable, *machine.files.texts.values()))
 
@@ -674,8 +677,8 @@ def test_a_worker_makes_no_tokens_and_no_rules() -> None:
     assert denied(thief.tokens)
     assert denied(thief.policies)
     assert denied(lambda: thief.put_policy(mine))
-    assert denied(lambda: thief.put_token(Token(acl.ANONYMOUS, (acl.MANAGEMENT,))))
-    assert denied(lambda: thief.delete_token(acl.ANONYMOUS))
+    assert denied(lambda: thief.put_token(Token(acl.ANONYMOUS_ACCESSOR, (acl.MANAGEMENT_POLICY,))))
+    assert denied(lambda: thief.delete_token(acl.ANONYMOUS_ACCESSOR))
     assert denied(lambda: thief.change_keyring("install", PKI.seed()))
 
 
@@ -688,7 +691,7 @@ def test_a_worker_is_no_manager_of_the_swarm_to_others() -> None:
 def test_a_workers_files_hold_no_key_with_which_more_could_be_had() -> None:
     machine = cluster().machines["worker21"]
     texts = "".join(machine.files.texts.values())
-    keys = secrets.keys(server_secrets(), PKI)
+    keys = secrets.derive_keys(server_secrets(), PKI)
     assert keys.server_token is not None
     for secret in (server_secrets().cluster_key, keys.server_token):
         assert secret.reveal() not in texts
@@ -699,10 +702,12 @@ def test_user_data_alone_only_asks() -> None:
     for key in NOT_TO_WRITE:
         put(world, key, "there")
     stranger = showing(world.machines["worker21"], worker_secrets().enrolment)
-    assert set(stranger.get("")) == {KEYS.first_request("worker21")}
-    for key in {*NOT_TO_WRITE, KEYS.applied("worker21")} - {KEYS.first_request("worker21")}:
+    assert set(stranger.get("")) == {KEYS.first_token_request("worker21")}
+    for key in {*NOT_TO_WRITE, KEYS.applied_secrets("worker21")} - {
+        KEYS.first_token_request("worker21")
+    }:
         assert denied(functools.partial(stranger.transact, Op("set", key, "x"))), key
-    assert stranger.transact(Op("set", KEYS.first_request("new"), "x"))
+    assert stranger.transact(Op("set", KEYS.first_token_request("new"), "x"))
     assert denied(lambda: stranger.create_session("x", 30))
     assert denied(lambda: stranger.register(Service("nodeagent", 0, (), {}, ttl_s=90)))
 
@@ -752,8 +757,8 @@ def what_another_has_sealed(world: World) -> None:
     """Whoever has user-data reads all requests there are, and can repeat one as its own."""
     newcomer(world, name="evil")
     ask(world)
-    asked = world.kv.pop(KEYS.first_request("worker22"))
-    put(world, KEYS.first_request("evil"), asked.value)
+    asked = world.kv.pop(KEYS.first_token_request("worker22"))
+    put(world, KEYS.first_token_request("evil"), asked.value)
     cycle(server(world))
 
 

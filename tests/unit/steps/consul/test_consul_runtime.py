@@ -54,12 +54,12 @@ def test_a_damaged_record_of_the_archive_is_written_again() -> None:
     _, digest = recorded_archive(machine.host)
     spec = replace(machine.spec, consul=replace(machine.spec.consul, sha256=digest))
     machine.files.write(paths.CONSUL_ARCHIVE, "{", 0o600)
-    plan = consul.program(spec, consul.observe(spec, machine.host))
+    plan = consul.install_image_or_binary(spec, consul.observe(spec, machine.host))
     assert plan is not None
     [write] = plan.changes
     write.apply(machine.host)
     assert machine.files.read(paths.CONSUL_ARCHIVE) == record
-    assert consul.program(spec, consul.observe(spec, machine.host)) is None
+    assert consul.install_image_or_binary(spec, consul.observe(spec, machine.host)) is None
 
 
 def test_a_classic_swarms_containers_have_theirs_and_consul_is_one_of_them() -> None:
@@ -198,7 +198,7 @@ def test_another_image_with_the_digest_of_the_old_ones_file(runtime: str) -> Non
     worker.spec = replace(worker.spec, consul=consul)
     converge(world)
     if runtime == "unit":
-        assert (worker.files.read(paths.CONSUL_BINARY_OF) or "").startswith(newer)
+        assert (worker.files.read(paths.CONSUL_BINARY_SOURCE) or "").startswith(newer)
     else:
         container = worker.system_engine.container("consul")
         assert container is not None

@@ -150,7 +150,7 @@ def test_the_loop_updates_the_ttl_checks_of_what_has_no_port() -> None:
     by_ttl = {
         service.name for service in desired_services(SERVER, "10.10.0.11", ENGINE) if service.ttl_s
     }
-    assert by_ttl == set(node_registration.VOUCHED)
+    assert by_ttl == set(node_registration.TTL_CHECKED_SERVICES)
 
 
 def test_what_the_catalogue_reveals_of_a_token() -> None:
@@ -159,7 +159,7 @@ def test_what_the_catalogue_reveals_of_a_token() -> None:
     digests = set()
     for token in ("5e1f9a3c-0000-4000-8000-000000000001", "5e1f9a3c-0000-4000-8000-000000000002"):
         machine.files.write(paths.CONSUL_TOKENS, json.dumps({"serial": 0, "token": token}), 0o600)
-        digests.add(node_registration.access_digest(machine.files))
+        digests.add(node_registration.node_token_digest(machine.files))
     assert len(digests) == 2
     assert all(re.fullmatch("[0-9a-f]{8}", digest) for digest in digests)
     assert not any(digest in token for digest in digests)

@@ -14,7 +14,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import Secret
 from nodeagent.spec.secrets import (
-    Keys,
+    DerivedKeys,
     NodeTokens,
     ServerSecrets,
     WorkerSecrets,
@@ -114,7 +114,7 @@ def test_a_workers_first_boot() -> None:
     assert converge(machine) == ["done certificate valid for 7300 more days"]
 
 
-def derived(machine: Machine) -> Keys:
+def derived(machine: Machine) -> DerivedKeys:
     """What derives from the secrets of this machine."""
     loaded = secret_files.observe(machine.spec, machine.host).loaded
     assert loaded is not None

@@ -22,7 +22,7 @@ from nodeagent.steps.consul import consul_config, secret_files
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_config import render
 from nodeagent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState
-from nodeagent.steps.consul.step import HUNG_S, OUTDATED_KEYS, SERVER_METADATA, SYSTEM_ENGINE
+from nodeagent.steps.consul.step import HANG_GRACE_S, OUTDATED_KEYS, SERVER_METADATA, SYSTEM_ENGINE
 from nodeagent.steps.node import identity, kernel
 from tests.unit.expect import assert_golden, plan_lines
 from tests.unit.fakes import NOW, FakeWeb, Machine, World, make_spec
@@ -544,7 +544,7 @@ def test_consul_is_not_restarted_by_a_second_cycle() -> None:
 HUNG = "/run/nodeagent/consul-hung"
 SINCE = f"1000.000 {SYSTEM_ENGINE}"
 WAITS = "answer: it hangs, and is restarted after 3 minutes of that"
-SHORTLY, LONG = 1000 + HUNG_S - 1, 1000 + HUNG_S
+SHORTLY, LONG = 1000 + HANG_GRACE_S - 1, 1000 + HANG_GRACE_S
 
 
 def grace(marker_text: str, now_s: float = 0.0) -> GracePeriod:
@@ -627,8 +627,8 @@ def test_who_hangs_for_good_is_started_anew_once_and_the_node_goes_on(
     while not (last := cycle(machine)).is_ready:
         assert last.message == f"waiting at consul: {program} to {WAITS}"
         machine.clock.t += 5
-        assert machine.clock.t - began <= HUNG_S + 5
-    assert machine.clock.t - began >= HUNG_S
+        assert machine.clock.t - began <= HANG_GRACE_S + 5
+    assert machine.clock.t - began >= HANG_GRACE_S
     assert (machine.consul_lives, machine.systemd.restarts) == counts
     assert not machine.files.exists(paths.CONSUL_HUNG)
 
@@ -662,7 +662,7 @@ def test_who_hangs_again_and_again_and_comes_back_is_left_alone(program: str) ->
     for _ in range(5):
         machine.hung_programs.add(program)
         assert not cycle(machine).is_ready
-        machine.clock.t += HUNG_S - 1
+        machine.clock.t += HANG_GRACE_S - 1
         assert not cycle(machine).is_ready
         machine.hung_programs.discard(program)
         assert cycle(machine).is_ready

@@ -46,5 +46,5 @@ def test_a_dead_server_keeps_its_name_when_consul_has_forgotten_it(
 
 @pytest.mark.parametrize("text", [None, "", "[]", "{", '{"a": {"b": 1}}', "[" * 1000, "3"])
 def test_a_record_that_is_none_names_nobody(text: str | None) -> None:
-    names = voter_names.by_address({"a": "10.10.0.11"}, record=text, gossip=None, members={})
+    names = voter_names.names_by_address({"a": "10.10.0.11"}, record=text, gossip=None, members={})
     assert names == {}

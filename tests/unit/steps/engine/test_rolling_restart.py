@@ -15,7 +15,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.steps.engine import rolling_restart
-from nodeagent.steps.engine.engine_state import Pending
+from nodeagent.steps.engine.engine_state import PendingAction
 from nodeagent.steps.engine.rolling_restart import RestartState
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
@@ -24,7 +24,7 @@ from tests.unit.expect import plan_lines
 from tests.unit.fakes import Machine, World, make_spec
 
 SERVER, WORKER = make_spec("server"), make_spec("worker")
-DUE = Pending("restart", 50.0)
+DUE = PendingAction("restart", 50.0)
 THREE = {"server11": True, "server12": True, "server13": True}
 NAMES = tuple(THREE)
 CLASSIC = {f"10.10.0.1{number}:4000": True for number in (1, 2, 3)}
@@ -39,7 +39,7 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
     ("state", "plan"),
     [
         pytest.param(replace(FREE, pending=None), NONE, id="nothing-due"),
-        pytest.param(replace(FREE, pending=Pending("reload", 50.0)), NONE, id="a-reload"),
+        pytest.param(replace(FREE, pending=PendingAction("reload", 50.0)), NONE, id="a-reload"),
         pytest.param(FREE, TAKE, id="free"),
         pytest.param(
             replace(FREE, lock=Entry("server12", 7, "")), TAKE, id="its-holder-let-go-or-died"
@@ -128,7 +128,7 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             replace(FREE, store_missed=True), TAKE, id="and-its-restart-is-due"
         ),
         pytest.param(
-            replace(FREE, pending=Pending("reload", 50.0), store_missed=True),
+            replace(FREE, pending=PendingAction("reload", 50.0), store_missed=True),
             ["wait the Engine's restart, because it has started without its store"],
             id="which-no-reload-is",
         ),
@@ -226,7 +226,7 @@ def test_in_a_classic_swarm_consul_says_which_managers_answer() -> None:
     state = rolling_restart.observe(one.spec, one.host)
     assert dict(state.managers) == {**CLASSIC, "10.10.0.13:4000": False}
     assert plan_lines(
-        rolling_restart.diff(one.spec, replace(state, pending=Pending("restart", 1e9)))
+        rolling_restart.diff(one.spec, replace(state, pending=PendingAction("restart", 1e9)))
     ) == ["wait Swarm manager 10.10.0.13:4000 before the Engine is restarted"]
 
 
@@ -239,5 +239,5 @@ def test_only_in_a_classic_swarm_a_store_is_missed(version: str, missed: bool) -
     machine = world.machine(make_spec(servers=1, join="[]"), "10.10.0.11")
     machine.program.installed_version = version
     converge_classic(world)
-    machine.files.texts[paths.STORE_MISSED] = ""
+    machine.files.texts[paths.CLUSTER_STORE_MISSED] = ""
     assert rolling_restart.observe(machine.spec, machine.host).store_missed == missed

@@ -17,7 +17,7 @@ from nodeagent.converge.changes import KEEP_MODE, Change, WriteFile
 from nodeagent.converge.cycle import Apply, Cycle, apply_change, run_cycle
 from nodeagent.converge.plan import Plan
 from nodeagent.errors import HostError
-from nodeagent.machine.model import EngineInfo, LogSettings, SwarmInfo, Unit, Word
+from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json_rules, engine_options
 from nodeagent.spec.engine_options import Options
@@ -300,14 +300,14 @@ def started(state: EngineState) -> EngineState:
         ),
         pytest.param(
             replace(
-                RIGHT, unit=replace(unit("activating"), began_s=45.0), info=None,
+                RIGHT, unit=replace(unit("activating"), started_at_s=45.0), info=None,
                 pending="restart 50.000\n",
             ),
             ["wait docker.service to start"],
             id="killed-before-restart-of-an-engine-still-starting",
         ),
         pytest.param(
-            replace(RIGHT, unit=replace(RUNNING, began_s=51.0), pending="restart 50.000\n"),
+            replace(RIGHT, unit=replace(RUNNING, started_at_s=51.0), pending="restart 50.000\n"),
             ["do remove /run/nodeagent/engine-restart-pending"],
             id="killed-after-restart",
         ),
@@ -459,7 +459,7 @@ def test_a_slow_engine_is_not_taken_for_one_that_hangs() -> None:
     """With new options and no answer after two minutes; what it did meanwhile tells them apart."""
     file = json.dumps(STOCK)
     record = json.dumps({**json.loads(OURS), "trial": engine_options.digest(file), "good": "{}"})
-    began = replace(RUNNING, active="activating", began_s=1000.0)
+    began = replace(RUNNING, active="activating", started_at_s=1000.0)
     state = replace(RIGHT, unit=began, info=None, record=record, now_s=1120.0)
     write_record = "do write /var/lib/nodeagent/engine-options.json"
     assert plan_lines(engine.diff(DEFAULT, state)) == [write_record]
@@ -551,7 +551,7 @@ MERGED = {
 def test_the_same_dns_servers_in_another_order_are_worth_no_restart() -> None:
     """Some DHCP servers rotate their order, and resolv.conf follows at every renewal."""
     machine = alone(None)
-    machine.files.remove(dns.STUB)
+    machine.files.remove(dns.STUB_RESOLV_CONF)
     machine.files.remove(dns.RESOLV_CONF)
     lines = ["nameserver 192.0.2.1\n", "nameserver 192.0.2.2\n"]
     machine.files.write(dns.RESOLV_CONF, "".join(lines), 0o644)
@@ -986,14 +986,14 @@ def test_a_database_with_the_owners_networks_is_left_alone() -> None:
 
 
 FLAGS = (
-    Word("/usr/sbin/dockerd", "/lib/systemd/system/docker.service"),
-    Word("-H", "/lib/systemd/system/docker.service"),
-    Word("fd://", "/lib/systemd/system/docker.service"),
+    CommandWord("/usr/sbin/dockerd", "/lib/systemd/system/docker.service"),
+    CommandWord("-H", "/lib/systemd/system/docker.service"),
+    CommandWord("fd://", "/lib/systemd/system/docker.service"),
 )
 
 
 def flagged(*words: str) -> EngineState:
-    flags = tuple(Word(word, "/etc/default/docker") for word in words)
+    flags = tuple(CommandWord(word, "/etc/default/docker") for word in words)
     return replace(FRESH, unit=replace(RUNNING, command=(*FLAGS, *flags)))
 
 
@@ -1040,12 +1040,12 @@ def test_a_flag_that_contradicts_is_named_with_both_files(
 
 
 def test_containers_older_than_the_option_are_counted_and_named() -> None:
-    other = LogSettings("json-file", {}, made=0.5)
+    other = LogSettings("json-file", {}, created_at=0.5)
     logs = (
         ("api", other),
         ("db", other),
-        ("late", replace(other, made=2.0)),
-        ("same", LogSettings("json-file", OPTS, made=0.5)),
+        ("late", replace(other, created_at=2.0)),
+        ("same", LogSettings("json-file", OPTS, created_at=0.5)),
     )
     assert plan_lines(engine.diff(DEFAULT, started(replace(RIGHT, logs=logs)))) == [
         "done Docker Engine 26.1.5, logs json-file; 2 containers are older and keep their own log "
@@ -1099,7 +1099,7 @@ WITH_QUORUM = replace(IN_CLASSIC, store_ready=True)
 
 def owned(state: EngineState, file: object, *words: str) -> EngineState:
     """The same Engine, with these options of its owner's, in the file and as flags."""
-    command = (*FLAGS, *(Word(word, "/etc/default/docker") for word in words))
+    command = (*FLAGS, *(CommandWord(word, "/etc/default/docker") for word in words))
     unit = replace(RUNNING, command=command if words else ())
     return replace(state, unit=unit, daemon_json=json.dumps(file) if file else None)
 
@@ -1204,7 +1204,7 @@ def test_a_native_swarms_engine_may_have_tls_of_its_owners() -> None:
 
 def test_what_a_classic_swarm_no_longer_needs_is_taken_out_again() -> None:
     options = {**NO_STORE, **STORE_OPTIONS}
-    ours = {"options": engine_options.flat(options), "since": 1.0}
+    ours = {"options": engine_options.flatten(options), "since": 1.0}
     state = replace(WITH_QUORUM, daemon_json=json.dumps(options), record=json.dumps(ours))
     assert file_after(replace(state, mode=Mode("native")), DEFAULT) == STOCK
 
@@ -1272,7 +1272,7 @@ def test_what_a_build_refuses(
     build: str, has_consul: bool, is_classic: bool, expected: str
 ) -> None:
     options = {**NO_STORE, **STORE_OPTIONS}
-    reason, _ = daemon_json_rules.refusal(
+    reason, _ = daemon_json_rules.problem_and_fix(
         options, build, has_consul=has_consul, is_classic=is_classic
     )
     assert reason == expected
@@ -1337,6 +1337,6 @@ def test_log_options_are_those_of_the_engine_that_is_installed(
     build: str, driver: str, name: str, expected: str
 ) -> None:
     options = {"log-driver": driver, "log-opts": {name: "x"}}
-    reason, _ = daemon_json_rules.refusal(options, build, has_consul=True, is_classic=False)
+    reason, _ = daemon_json_rules.problem_and_fix(options, build, has_consul=True, is_classic=False)
     assert reason.startswith(expected)
     assert bool(reason) == bool(expected)

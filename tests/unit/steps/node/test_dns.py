@@ -17,7 +17,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.dns import ADDRESS, DROP_IN_TEXT, LINE, DnsState
+from nodeagent.steps.node.dns import ADDRESS, DROP_IN_TEXT, NAMESERVER_LINE, DnsState
 from tests.unit.branches import Killed
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import RESOLVED_STUB, Machine, World, make_spec
@@ -63,7 +63,7 @@ OWNERS = "# the owner's\nsearch example\nnameserver 10.10.0.1\noptions timeout:2
 PLAIN = DnsState(
     unit=UP,
     uses_resolved=False,
-    resolv_conf=OWNERS.replace("nameserver", f"{LINE}nameserver", 1),
+    resolv_conf=OWNERS.replace("nameserver", f"{NAMESERVER_LINE}nameserver", 1),
     address_interfaces=OURS,
     listeners=(CONSUL_THERE,),
     peer_networks=PEERS,
@@ -239,10 +239,14 @@ def port_taken(holders: str) -> list[str]:
         pytest.param(replace(PLAIN, listeners=()), DONE_PLAIN, id="plain-before-consul-runs"),
         pytest.param(replace(PLAIN, resolv_conf=OWNERS), WRITE_LINE, id="plain-without-the-line"),
         pytest.param(
-            replace(PLAIN, resolv_conf=f"{OWNERS}\n{LINE}"), WRITE_LINE, id="plain-line-is-last"
+            replace(PLAIN, resolv_conf=f"{OWNERS}\n{NAMESERVER_LINE}"),
+            WRITE_LINE,
+            id="plain-line-is-last",
         ),
         pytest.param(
-            replace(PLAIN, resolv_conf=f"{LINE}{LINE}{OWNERS}"), WRITE_LINE, id="plain-line-twice"
+            replace(PLAIN, resolv_conf=f"{NAMESERVER_LINE}{NAMESERVER_LINE}{OWNERS}"),
+            WRITE_LINE,
+            id="plain-line-twice",
         ),
         pytest.param(
             replace(PLAIN, environment=f"{PEERS_LINE}DOMAIN=consul\n"),
@@ -263,28 +267,32 @@ def port_taken(holders: str) -> list[str]:
             id="resolved-has-to-leave-the-port",
         ),
         pytest.param(replace(PLAIN, resolv_conf=""), NO_SERVER, id="plain-empty"),
-        pytest.param(replace(PLAIN, resolv_conf=LINE), NO_SERVER, id="plain-nobody-else"),
+        pytest.param(
+            replace(PLAIN, resolv_conf=NAMESERVER_LINE), NO_SERVER, id="plain-nobody-else"
+        ),
         pytest.param(
             replace(PLAIN, resolv_conf=None),
             [NO_SERVER[0].replace("names no server", "is missing or leads nowhere"), NO_SERVER[1]],
             id="plain-dangling-link",
         ),
         pytest.param(
-            replace(PLAIN, resolv_conf=f"{LINE}nameserver 192.0.2.1\nnameserver 192.0.2.2\n"),
+            replace(
+                PLAIN, resolv_conf=f"{NAMESERVER_LINE}nameserver 192.0.2.1\nnameserver 192.0.2.2\n"
+            ),
             DONE_PLAIN,
             id="plain-two-others",
         ),
         pytest.param(
             replace(
                 PLAIN,
-                resolv_conf=f"{LINE}nameserver 192.0.2.1\nnameserver 192.0.2.2\n"
+                resolv_conf=f"{NAMESERVER_LINE}nameserver 192.0.2.1\nnameserver 192.0.2.2\n"
                 "nameserver 192.0.2.3\n",
             ),
             [f"{DONE_PLAIN[0]}; 192.0.2.3 is not used: the limit is 3 servers"],
             id="plain-three-others",
         ),
         pytest.param(
-            replace(PLAIN, resolv_conf=f"{LINE}nameserver 127.0.0.1\n"),
+            replace(PLAIN, resolv_conf=f"{NAMESERVER_LINE}nameserver 127.0.0.1\n"),
             [
                 f"{DONE_PLAIN[0]}; for other names containers ask Docker's default "
                 "servers, as they cannot reach this machine's"
@@ -322,7 +330,7 @@ def test_resolv_conf_gets_one_line_and_loses_it_again(
     text: str, upstreams: tuple[str, ...]
 ) -> None:
     with_consul = dns.with_consul_nameserver(text)
-    before, _, after = with_consul.partition(LINE)
+    before, _, after = with_consul.partition(NAMESERVER_LINE)
     assert after.startswith("nameserver")
     assert not any(line.startswith("nameserver") for line in before.split("\n"))
     assert dns.with_consul_nameserver(with_consul) == with_consul
@@ -360,8 +368,8 @@ def with_resolved() -> Machine:
 
 def plain() -> Machine:
     machine = with_resolved()
-    machine.systemd.units[dns.RESOLVED] = Unit("masked", "inactive", "", "masked")
-    machine.files.remove(dns.STUB)
+    machine.systemd.units[dns.RESOLVED_UNIT] = Unit("masked", "inactive", "", "masked")
+    machine.files.remove(dns.STUB_RESOLV_CONF)
     machine.files.remove(dns.RESOLV_CONF)
     machine.files.write(dns.RESOLV_CONF, OWNERS, 0o640)
     return machine
@@ -370,7 +378,7 @@ def plain() -> Machine:
 def linked() -> Machine:
     """As NetworkManager and resolvconf have it."""
     machine = plain()
-    other = dns.STUB.parents[2] / "NetworkManager" / "resolv.conf"
+    other = dns.STUB_RESOLV_CONF.parents[2] / "NetworkManager" / "resolv.conf"
     machine.files.remove(dns.RESOLV_CONF)
     machine.files.write(other, OWNERS, 0o644)
     machine.files.link(dns.RESOLV_CONF, other)
@@ -442,7 +450,7 @@ def test_resolved_is_restarted_once_and_only_where_it_is_asked() -> None:
     lines = converge(machine)
     assert sum("restart systemd-resolved" in line for line in lines) == 1
     machine.lose_power()
-    machine.systemd.units[dns.RESOLVED] = Unit("loaded", "inactive", "", "enabled")
+    machine.systemd.units[dns.RESOLVED_UNIT] = Unit("loaded", "inactive", "", "enabled")
     machine.boot()
     assert converge(machine) == DONE, "both units have what they need on disk"
     assert not any("resolved" in line for line in converge(plain()))
@@ -468,7 +476,7 @@ def test_a_machine_without_resolved_is_not_asked_about_it() -> None:
     def refuse(interface: str) -> tuple[str, ...]:
         raise AssertionError(interface)
 
-    machine.resolver.routed = refuse  # type: ignore[method-assign] # a call that fails
+    machine.resolver.routing_domains = refuse  # type: ignore[method-assign] # a call that fails
     assert converge(machine)[-1:] == DONE_PLAIN
 
 
@@ -495,16 +503,16 @@ def test_who_is_asked_for_names(
     machine = with_resolved()
     machine.files.remove(dns.RESOLV_CONF)
     for path, text in (
-        (dns.STUB, "" if has_stub else None),
+        (dns.STUB_RESOLV_CONF, "" if has_stub else None),
         (dns.NSSWITCH, nsswitch),
         (dns.RESOLV_CONF, resolv_conf),
     ):
         machine.files.remove(path)
         if text is not None:
             machine.files.write(path, text, 0o644)
-    machine.systemd.stop(dns.RESOLVED)  # a moment's absence proves nothing
+    machine.systemd.stop(dns.RESOLVED_UNIT)  # a moment's absence proves nothing
     assert dns.uses_resolved(machine.host) is is_asked
-    assert (dns.servers(machine.host) == (ADDRESS,)) is is_asked
+    assert (dns.servers_for_containers(machine.host) == (ADDRESS,)) is is_asked
 
 
 # -- what Consul has to do with it

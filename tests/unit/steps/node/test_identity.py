@@ -11,13 +11,15 @@ from nodeagent import __version__, paths
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Interface
 from nodeagent.steps.node import identity
-from nodeagent.steps.node.identity import IdentityState, Record
+from nodeagent.steps.node.identity import IdentityRecord, IdentityState
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec
 
 ID = "0123456789abcdef"
 CONSUL_NAMES = {"datacenter": "dc1", "domain": "consul"}
-RECORD = Record("demo", ID, "on", "server", "10.10.0.11", hostname="server11", **CONSUL_NAMES)
+RECORD = IdentityRecord(
+    "demo", ID, "on", "server", "10.10.0.11", hostname="server11", **CONSUL_NAMES
+)
 
 
 def recorded(**changes: str) -> str:
@@ -140,7 +142,7 @@ UNREADABLE = [
                 DROPLET,
                 instance="3164499",
                 containers=("consul",),
-                running=("docker.service", "nodeagent-engine.service"),
+                running_units=("docker.service", "nodeagent-engine.service"),
             ),
             [
                 "do remove container consul from the System Engine",

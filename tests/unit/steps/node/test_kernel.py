@@ -676,7 +676,7 @@ def undone(droplet: Droplet, die_after: int = 99) -> StepResult:
     return run_cycle(SPEC, droplet.host, steps, lambda _: None, apply).results[0]
 
 
-@pytest.mark.parametrize("marker", kernel.CONTAINER_MARKS)
+@pytest.mark.parametrize("marker", kernel.CONTAINER_MARKERS)
 def test_a_container_is_known_by_its_marker_file(marker: str) -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[Path(marker)] = ""

@@ -123,7 +123,7 @@ FAILS = [
                 BASE,
                 rules=(
                     FOR_THE_HOST,
-                    replace(FOR_CONTAINERS, takes=FOR_CONTAINERS.takes | {"src 10.0.0.1"}),
+                    replace(FOR_CONTAINERS, selectors=FOR_CONTAINERS.selectors | {"src 10.0.0.1"}),
                     *ELSEWHERE,
                 ),
             ),

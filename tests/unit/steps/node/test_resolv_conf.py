@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.steps.node.resolv_conf import asks_resolved, servers_in
+from nodeagent.steps.node.resolv_conf import is_resolved_configured, parse_nameservers
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from nodeagent.steps.node.resolv_conf import asks_resolved, servers_in
     ],
 )
 def test_servers_are_read_as_glibc_reads_them(text: str | None, servers: tuple[str, ...]) -> None:
-    assert servers_in(text) == servers
+    assert parse_nameservers(text) == servers
 
 
 STUB = "nameserver 127.0.0.53\n"
@@ -42,5 +42,5 @@ OTHER = "nameserver 192.0.2.1\n"
 def test_programs_ask_resolved_by_its_stub_or_by_libc(
     has_stub: bool, resolv_conf: str | None, nsswitch: str | None, is_asked: bool
 ) -> None:
-    answer = asks_resolved(has_stub=has_stub, resolv_conf=resolv_conf, nsswitch=nsswitch)
+    answer = is_resolved_configured(has_stub=has_stub, resolv_conf=resolv_conf, nsswitch=nsswitch)
     assert answer is is_asked

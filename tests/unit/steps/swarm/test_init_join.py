@@ -20,14 +20,14 @@ from nodeagent.converge.cluster_changes import (
 from nodeagent.converge.plan import Plan
 from nodeagent.machine.model import Entry, Interface, SwarmInfo, SwarmNode
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.records.swarm_record import Keys
+from nodeagent.steps.records.swarm_record import SwarmKeys
 from nodeagent.steps.swarm import init_join, init_join_state
 from nodeagent.steps.swarm.init_join_state import NativeState
 from tests.unit.expect import assert_golden, plan_lines
 from tests.unit.fakes import make_spec
 
 SERVER, WORKER = make_spec("server"), make_spec("worker")
-KEYS = Keys.of(SERVER)
+KEYS = SwarmKeys.from_spec(SERVER)
 ME, OTHER = "server11", "server12"
 OURS, ORPHAN, FOREIGN = "swarm-cluster", "swarm-orphan", "swarm-foreign"
 LABELS = {CLUSTER_LABEL: "demo"}

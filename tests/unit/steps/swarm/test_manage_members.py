@@ -32,7 +32,7 @@ from tests.unit.variants import full
 ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
 SERVERS = ("server11", "server12", "server13")
 WORKERS = ("worker21", "worker22")
-KEYS = kv_keys.Keys(make_spec().key_prefix)
+KEYS = kv_keys.KvKeys(make_spec().key_prefix)
 SPEC = make_spec()
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
@@ -417,7 +417,7 @@ def test_plan(spec: NodeSpec, state: MembersState | None, plan: list[str]) -> No
      (3600, "1 h"), (86399, "23 h"), (DAY_S, "24 h"), (3 * DAY_S, "3 d")],
 )  # fmt: skip
 def test_a_time_as_people_say_it(for_s: float, text: str) -> None:
-    assert durations.span(for_s) == text
+    assert durations.format_duration(for_s) == text
 
 
 # -- whole worlds
@@ -477,7 +477,11 @@ def traces_of(world: World, name: str) -> list[str]:
     found += ["member"] if name in {member.name for member in consul.members()} else []
     found += ["catalogue"] if name in consul.nodes() else []
     tokens = consul.tokens().values()
-    found += ["token" for token in tokens if name in (acl.holder(token), acl.engine_holder(token))]
+    found += [
+        "token"
+        for token in tokens
+        if name in (acl.node_token_holder(token), acl.engine_token_holder(token))
+    ]
     found += [f"policy {policy}" for policy in consul.policies() if policy.endswith(f"-{name}")]
     return found + [key for key in world.kv if name in key.split("/")]
 
@@ -518,7 +522,7 @@ def test_a_plan_says_who_would_be_reaped_and_does_nothing() -> None:
     later(world, 30)
     rounds(world)
     now = world.machines["server11"].clock.now()
-    world.kv[KEYS.gone("worker21")] = Entry(Absence(600, now).dump(), next(world.index))
+    world.kv[KEYS.absence("worker21")] = Entry(Absence(600, now).dump(), next(world.index))
     before = dict(world.kv)
     machine = world.machines["server11"]
     found = {result.name: result.plan for result in preview(machine.spec, machine.host, STEPS)}
@@ -535,12 +539,12 @@ def test_a_worker_that_reboots_for_long_is_not_reaped_and_counts_from_zero_again
     for _ in range(3):
         worker.lose_power()
         wait_out(world, 570)
-        assert KEYS.gone("worker21") in world.kv
+        assert KEYS.absence("worker21") in world.kv
         worker.boot()
         for _ in range(2):
             rounds(world)
         assert cycle(worker).is_ready
-        assert KEYS.gone("worker21") not in world.kv
+        assert KEYS.absence("worker21") not in world.kv
     assert world.machines["worker21"].engine.joins == 1
 
 
@@ -580,7 +584,7 @@ def test_it_is_written_down_about_a_hundred_times() -> None:
     for _ in range(130):
         later(world, 30)
         cycle(world.machines["server11"])  # it manages the members
-        now = world.kv.get(KEYS.gone("worker21"))
+        now = world.kv.get(KEYS.absence("worker21"))
         writes, last = writes + (now != last), now
     assert traces_of(world, "worker21") == []
     assert 50 < writes <= 103
@@ -819,7 +823,7 @@ def test_join_tokens_that_somebody_rotated_by_hand_are_published(role: str) -> N
 @pytest.mark.parametrize("part", ["worker_entry", "manager_token"])
 def test_join_tokens_that_are_gone_from_consul_are_published_again(part: str) -> None:
     world = cluster()
-    key = getattr(swarm_record.Keys.of(SPEC), part)
+    key = getattr(swarm_record.SwarmKeys.from_spec(SPEC), part)
     token = world.kv.pop(key).value
     rounds(world)
     assert world.kv[key].value == token
@@ -846,7 +850,7 @@ def test_what_fails_here_makes_no_node_unready(monkeypatch: pytest.MonkeyPatch) 
     world.destroy("worker21")
     later(world, 30)
     rounds(world)
-    assert json.loads(world.kv[KEYS.gone("worker21")].value)["for_s"] == 0
+    assert json.loads(world.kv[KEYS.absence("worker21")].value)["for_s"] == 0
     first = world.machines["server11"]
 
     def refuse(*_ops: Op) -> bool:

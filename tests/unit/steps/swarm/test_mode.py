@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import paths
-from nodeagent.machine.model import EngineInfo, SwarmInfo, Word
+from nodeagent.machine.model import CommandWord, EngineInfo, SwarmInfo
 from nodeagent.steps.swarm import mode
 from nodeagent.steps.swarm.mode import Mode
 from tests.unit.expect import assert_golden
@@ -65,7 +65,9 @@ def test_every_case() -> None:
         for case in cases:
             found = case.decide()
             about = f"recorded {case.recorded or 'nothing'}; Engine {case.engine}, {case.member}"
-            cannot = f", which cannot be: {found.cannot}" if found.cannot else ""
+            cannot = (
+                f", which cannot be: {found.classic_obstacle}" if found.classic_obstacle else ""
+            )
             what = f"{found.kind}{cannot if found.kind == 'classic' else ''}"
             lines.append(f"  {about:70}  {what}")
             assert found.recorded == case.recorded
@@ -138,7 +140,7 @@ def test_no_engine_is_given_a_classic_swarms_options_that_cannot_have_them() -> 
     ],
 )  # fmt: skip
 def test_why_an_engine_cannot(engine: str, why: str) -> None:
-    assert Case("classic", engine=engine).decide().cannot == why
+    assert Case("classic", engine=engine).decide().classic_obstacle == why
 
 
 def test_one_that_runs_no_more_is_judged_by_what_is_on_disk() -> None:
@@ -154,7 +156,7 @@ def test_the_data_root_may_be_a_flag_of_the_engines_unit(flag: str) -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     machine.files.write(paths.DAEMON_JSON, '{"data-root": "/mnt/docker"}', 0o644)
     assert mode.data_root(machine.host) == Path("/mnt/docker")
-    command = (Word("/usr/sbin/dockerd", "unit"), Word(flag, "unit"))
+    command = (CommandWord("/usr/sbin/dockerd", "unit"), CommandWord(flag, "unit"))
     found = machine.systemd.units[paths.ENGINE_UNIT]
     machine.systemd.units[paths.ENGINE_UNIT] = replace(found, command=command)
     assert mode.data_root(machine.host) == Path("/srv/docker")

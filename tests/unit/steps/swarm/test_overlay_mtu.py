@@ -11,7 +11,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.machine.model import Op
 from nodeagent.spec.engine_options import DRIVER_MTU
-from nodeagent.steps.records.kv_keys import Keys
+from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import overlay_mtu
 from tests.unit.clusters.native import cluster, converge, ready_cluster
 from tests.unit.fakes import Machine, World, make_spec
@@ -51,7 +51,7 @@ def test_the_smallest_counts_until_the_owner_says_that_it_is_gone() -> None:
     server = world.machines["server11"]
     server.host.consul.deregister_node("worker22")
     assert converged_mtus(world) == [str(overlay_mtu.MIN_MTU)] * 4
-    server.host.consul.transact(Op("delete", Keys(server.spec.key_prefix).mtu))
+    server.host.consul.transact(Op("delete", KvKeys(server.spec.key_prefix).mtu))
     assert converged_mtus(world) == [None] * 4
 
 
@@ -75,4 +75,4 @@ def test_an_owners_own_value_counts() -> None:
 
 @pytest.mark.parametrize("text", [None, "", "-1", "1e3", "²", "9" * 5000])
 def test_what_is_no_number_changes_nothing(text: str | None) -> None:
-    assert overlay_mtu.parse(text) == overlay_mtu.USUAL
+    assert overlay_mtu.parse(text) == overlay_mtu.DEFAULT_MTU

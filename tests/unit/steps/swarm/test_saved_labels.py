@@ -11,12 +11,12 @@ import pytest
 from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.steps.records import kv_keys
 from nodeagent.steps.swarm import saved_labels
-from nodeagent.steps.swarm.saved_labels import Place
+from nodeagent.steps.swarm.saved_labels import SavedLabels
 from tests.unit.fakes import make_spec
 
 SPEC = make_spec()
-KEY = saved_labels.key(SPEC, "worker21")
-LEAVING = kv_keys.Keys(SPEC.key_prefix).leaving("worker21")
+KEY = saved_labels.labels_key(SPEC, "worker21")
+LEAVING = kv_keys.KvKeys(SPEC.key_prefix).leaving("worker21")
 NEW = SwarmNode("new", "worker21", "worker", "ready")
 OLD = SwarmNode("old", "worker21", "worker", "down", "drain", labels={"tier": "db"})
 STRIPPED = replace(OLD, labels={}, availability="active")
@@ -65,7 +65,7 @@ def test_what_the_new_entry_has_already_is_newer() -> None:
     own = replace(NEW, labels={"tier": "web"}, availability="pause")
     [save] = saved_labels.restore_and_save(SPEC, saved(), own, "m1", (OLD,))
     written = Entry(vars(save)["value"], 6)
-    assert Place.parse(written) == Place("new", "m1", {"tier": "web"}, "pause")
+    assert SavedLabels.parse(written) == SavedLabels("new", "m1", {"tier": "web"}, "pause")
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_what_the_new_entry_has_already_is_newer() -> None:
 def test_report_removal(removal_status: str, registered: str, value: str | None) -> None:
     entries = {}
     if removal_status:
-        key = saved_labels.standing_key(SPEC, "worker21")
+        key = saved_labels.removal_status_key(SPEC, "worker21")
         entries[key] = Entry(removal_status, 4)
     message = saved_labels.report_removal(SPEC, entries, "worker21", registered, {"id1"})
     if value is None:
