@@ -76,8 +76,8 @@ def _remove_store_options(
 def _wait_for_quorum(host: Host) -> None:
     """Wait until Consul has a quorum, for QUORUM_TIMEOUT_S at most.
 
-    After a timeout, the marker paths.STORE_MISSED makes the agent restart the Engine once there is
-    a quorum.
+    After a timeout, the marker paths.CLUSTER_STORE_MISSED makes the agent restart the Engine once
+    there is a quorum.
     """
     for _ in polling.attempts(host.clock, interval_s=RETRY_S, timeout_s=QUORUM_TIMEOUT_S):
         if _has_quorum(host):

@@ -38,6 +38,7 @@ def add_to(verbs: Any) -> None:
         "from the newest backup that has it"
     )
     actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
+    parser.usage = "%(prog)s [-h] [--secrets FILE] [one other option] [FILE]"
     parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
     about = "write the files of backups.before to this directory; from FILE, or the newest backup"
     actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)

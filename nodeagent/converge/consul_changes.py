@@ -17,8 +17,8 @@ from nodeagent.machine.protocols import Host
 
 log = logging.getLogger(__name__)
 
-# Written to paths.CONSUL_BINARY_OF in place of the image's id, if the binary runs only inside its
-# image.
+# Written to paths.CONSUL_BINARY_SOURCE in place of the image's id, if the binary runs only inside
+# its image.
 NEEDS_ITS_IMAGE = "needs-its-image"
 # Where a new binary is tested, under the same file name, before it replaces the present one.
 _CANDIDATE_BINARY = paths.CONSUL_BINARY.parent / "new" / paths.CONSUL_BINARY.name

@@ -74,7 +74,7 @@ class StepResult:
         object.__setattr__(self, "notice", single_line(self.notice))
 
     def as_json(self) -> JsonObject:
-        """Return the result as `diagnose` gets it: see StepRow in diagnose/facts/steps.py."""
+        """Return the result as `diagnose` gets it: see StepFacts in diagnose/facts/steps.py."""
         return {
             "name": self.name,
             "state": self.state,

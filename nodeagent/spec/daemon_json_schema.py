@@ -5,8 +5,8 @@ them for Engines before 23.0, which cannot check a file; a newer Engine checks t
 `dockerd --validate`.
 
 The tables hold for all minor versions from 20.10 to 29.7. To extend them for a newer Engine, read
-its daemon/config and the flags of cmd/dockerd in moby, and raise AS_OF: up to that version a key
-that is not listed here is reported as unknown.
+its daemon/config and the flags of cmd/dockerd in moby, and raise NEWEST_KNOWN_VERSION: up to that
+version a key that is not listed here is reported as unknown.
 """
 
 from __future__ import annotations

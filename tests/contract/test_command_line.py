@@ -172,7 +172,7 @@ def after_run(spec: Path, expression: str) -> str:
     script = (
         "import sys; from pathlib import Path; from nodeagent import cli, paths\n"
         "from nodeagent.commands import run\n"
-        "run.need_root = lambda _: None; paths.AGENT_LOCK = Path('/dev/null/alive')\n"
+        "run.require_root = lambda _: None; paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
         "from nodeagent.machine.adapters import prefetch\n"
         f"print(int(code), {expression})"

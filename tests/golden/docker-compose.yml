@@ -1,6 +1,6 @@
 # This node's service containers, as they run: nodeagent compose.
-# DOCKER_HOST=unix:///run/nodeagent-engine/docker.sock is where. It holds no secret: a variable
-# without a value gets its own from where docker compose is run.
+# They run in DOCKER_HOST=unix:///run/nodeagent-engine/docker.sock. This file holds no secret:
+# a variable without a value is taken from the environment of docker compose.
 services:
   consul:
     container_name: consul

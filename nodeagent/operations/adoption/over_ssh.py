@@ -217,7 +217,7 @@ rmdir {paths.STATE} 2>/dev/null || :
 def _find_manager(
     given_targets: Sequence[Target], answers: Sequence[SwarmMachineFacts | LoginError]
 ) -> SwarmMachineFacts:
-    """Return a manager that has a leader; raises NotReached or RefusedError without one."""
+    """Return a manager that has a leader; raises LoginError or RefusedError without one."""
     for answer in answers:
         if isinstance(answer, SwarmMachineFacts) and answer.nodes:
             return answer

@@ -203,8 +203,8 @@ class Bootstrap:
     def inspect_all(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
         """Return the facts about each machine by its name, waiting until it accepts logins.
 
-        Raises one AnotherKey for all machines whose host key has changed, with the commands that
-        remove the old keys.
+        Raises one HostKeyMismatch for all machines whose host key has changed, with the commands
+        that remove the old keys.
         """
         facts: dict[str, MachineFacts] = {}
         key_errors: list[HostKeyMismatch] = []
@@ -225,7 +225,7 @@ class Bootstrap:
         return facts
 
     def _inspect(self, target: Target) -> MachineFacts:
-        """Return one machine's facts, waiting for it to boot; raises NotReached on a timeout."""
+        """Return one machine's facts, waiting for it to boot; raises LoginError on a timeout."""
         errors: list[LoginError] = []
         for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
             try:

@@ -105,7 +105,7 @@ class SigningState:
     loaded: LoadedSecrets
     engine_secret: Secret  # from which the token of this node's Engine derives
     entries: Entries  # below the cluster's prefix
-    has_ready_marker: bool  # paths.STORE_READY exists
+    has_ready_marker: bool  # paths.CLUSTER_STORE_READY exists
     must_switch_to_native: bool  # the cluster's Swarm is native, and this node can join it
     part: WorkerSigningState | ServerSigningState
 
@@ -248,7 +248,7 @@ def _mark_ready(state: SigningState) -> list[Change]:
 def _diff_as_worker(spec: NodeSpec, state: SigningState, worker: WorkerSigningState) -> Plan:
     """Get a worker's certificate signed, and a new one when that has to be replaced.
 
-    Each request is for a new key, so replacing a certificate begins with MakeKey.
+    Each request is for a new key, so replacing a certificate begins with CreateEngineKey.
     """
     identity = state.identity
     answer = worker.answer
@@ -294,7 +294,7 @@ def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
             address=address,
             serial=serial,
             request=worker.request,
-            sealed="",  # AskServers fills it in
+            sealed="",  # SendWorkerRequest fills it in
         )
         return change(
             SendWorkerRequest(

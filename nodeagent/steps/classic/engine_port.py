@@ -99,8 +99,9 @@ _FILES = (
     paths.ENGINE_CERTIFICATE,
 )
 
-# The contents of paths.PORT_PENDING. Unlike a `PendingReload` it has two stages: the port's files
-# have changed, and then systemd has loaded them, but the Engine's restart is not scheduled yet.
+# The contents of paths.ENGINE_PORT_PENDING. Unlike a `PendingReload` it has two stages: the
+# port's files have changed, and then systemd has loaded them, but the Engine's restart is not
+# scheduled yet.
 _FILES_CHANGED = "files\n"
 _UNITS_LOADED = "units\n"
 

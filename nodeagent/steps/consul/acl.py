@@ -430,7 +430,9 @@ def _request_token(
         return change(
             SendWorkerRequest(
                 key,
-                TokenRequest(request_id(token), generation, sealed=""),  # AskServers seals it
+                TokenRequest(
+                    request_id(token), generation, sealed=""
+                ),  # SendWorkerRequest seals it
                 secret=token,
                 authority=worker_secrets.authorities[-1],
                 seen_index=entry.index,

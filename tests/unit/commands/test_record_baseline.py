@@ -22,7 +22,7 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
         sys.executable, tmp_path, tmp_path, is_self_contained=is_release
     )
     monkeypatch.setattr(install, "running_program", lambda: program)
-    monkeypatch.setattr(record_baseline, "need_root", lambda _verb: None)
+    monkeypatch.setattr(record_baseline, "require_root", lambda _verb: None)
     monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)
     record_baseline.run(argparse.Namespace())
     compiled = tmp_path / f"__pycache__/module.{sys.implementation.cache_tag}.pyc"

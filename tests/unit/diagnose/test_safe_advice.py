@@ -315,11 +315,11 @@ REASONS = {
     "image prune": "images that nothing names; it asks first",
     "NODE_TOKEN": "a worker asks for another",
     "ENGINE_RECORD": "it is damaged, and the options themselves stay in daemon.json",
-    "_published_key": "the server's own file has the same",
+    "_published_secrets_key": "the server's own file has the same",
     "nodeagent consul kv delete {key}": "the key is garbage, or the text before it say when",
     "to begin another": "the Swarm of that key has no node any more",
     "CONSUL_UNIT}": "the Consul of the other consul.runtime, which the spec has given up",
-    "{SYSTEM_DOCKER} rm -f": "the same, as a container: its data is on the disk",
+    "{SYSTEM_DOCKER_COMMAND} rm -f": "the same, as a container: its data is on the disk",
 }
 
 
@@ -338,9 +338,9 @@ def texts(tree: ast.Module) -> Iterator[str]:
 
 
 def test_drastic_advice_of_a_step_says_when_it_is_right() -> None:
-    steps = Path(nodeagent.__file__).parent / "steps"
+    program = Path(nodeagent.__file__).parent
     rash = []
-    for file in sorted(steps.rglob("*.py")):
+    for file in sorted([*program.glob("steps/**/*.py"), *program.glob("features/**/*.py")]):
         for text in texts(ast.parse(file.read_text("utf-8"))):
             has_reason = any(fragment in text for fragment in REASONS)
             if DRASTIC.search(text) and not CONDITION.search(text) and not has_reason:

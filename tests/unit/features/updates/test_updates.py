@@ -166,7 +166,7 @@ def test_what_is_due_as_json(
     world = updated_cluster(CLOSED)
     make_due(world, ENGINE)
     machine = world.machines[name]
-    monkeypatch.setattr(update_verb, "need_root", lambda _: None)
+    monkeypatch.setattr(update_verb, "require_root", lambda _: None)
     monkeypatch.setattr(update_verb, "spec_with_updates", lambda _host: machine.spec)
     monkeypatch.setattr("nodeagent.machine.adapters.local_host.local_host", lambda: machine.host)
     assert cli.main(["update", "--json"]) == 0
