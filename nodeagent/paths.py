@@ -20,7 +20,7 @@ from pathlib import Path
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and the data-root
-# The agent's: the firewall rules for published ports, see features/ports/step.py.
+# The agent's: the firewall rules for published ports, see features/ports/firewall.py.
 PORTS = Path("/etc/nodeagent/ports")
 
 # The machine
@@ -164,7 +164,7 @@ CONSUL_DATA = CONSUL / "data"
 CONSUL_KEYRING = CONSUL_DATA / "serf" / "local.keyring"
 CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # the gossip members that it has seen
 CONSUL_TOKENS = CONSUL / "tokens.json"  # the tokens that this program sends to Consul
-VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see steps/consul/voter_names.py
+VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see steps/consul/saved_voter_names.py
 CONSUL_BINARY = CONSUL / "bin" / "consul"  # used if systemd runs Consul
 CONSUL_BINARY_SOURCE = CONSUL_BINARY.with_suffix(".sha256")  # what it was extracted from
 

@@ -29,7 +29,7 @@ from nodeagent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.steps.node import data_disks, identity, node_spec
+from nodeagent.steps.node import check_data_mounts, identity, resolve_spec
 from nodeagent.steps.node.identity import IdentityRecord
 from nodeagent.steps.swarm import mode
 
@@ -90,7 +90,7 @@ def observe(spec: NodeSpec, host: Host) -> BootState:
         moves=tuple(moves),
         swarm=host.files.read(data_root / mode.SWARM_STATE),
         is_manager=host.files.exists(data_root / "swarm/raft"),
-        disk_problem=data_disks.check_missing_disks(data_disks.observe(host)),
+        disk_problem=check_data_mounts.check_missing_disks(check_data_mounts.observe(host)),
     )
 
 
@@ -167,7 +167,7 @@ def prepare(written_spec: Spec, host: Host) -> None:
             log.warning("%s: nothing is checked", paused)
             return
     with contextlib.suppress(HostError, SpecError):  # a copy is recognised without the address
-        spec = NodeSpec(node_spec.with_address(spec, host))
+        spec = NodeSpec(resolve_spec.with_address(spec, host))
     cycle = run_cycle(spec, host, (STEP,), progress=lambda _result: None)
     [result] = cycle.results
     if result.state != "done":

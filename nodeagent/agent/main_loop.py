@@ -30,7 +30,7 @@ from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.steps.node import node_spec
+from nodeagent.steps.node import resolve_spec
 from nodeagent.steps.node.identity import former_name, recorded_role
 
 log = logging.getLogger(__name__)
@@ -204,7 +204,7 @@ class Loop:
         """
         try:
             paused = pause.describe(self.host.files)
-            spec = node_spec.load(self.host, self.spec_path)
+            spec = resolve_spec.load(self.host, self.spec_path)
             self._spec = spec
         except SpecError as error:
             obstacle = StepResult("spec", "blocked", error.message)

@@ -7,14 +7,14 @@ to be listed above it. docs/how-it-works.md says in one line what each step ensu
 from nodeagent.converge.plan import AnyStep
 from nodeagent.features.disk import image_gc
 from nodeagent.features.drain import step as drain
-from nodeagent.features.ports import step as ports
+from nodeagent.features.ports import firewall
 from nodeagent.features.updates import step as updates
 from nodeagent.steps.classic import engine_credentials, engine_port
 from nodeagent.steps.consul import acl, node_registration, quorum, secret_files
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.engine import rolling_restart
 from nodeagent.steps.engine import step as engine
-from nodeagent.steps.node import dns, identity, kernel, metadata_block
+from nodeagent.steps.node import dns, identity, kernel_memory_accounting, metadata_block
 from nodeagent.steps.node.adoption import defer_while_as_found
 from nodeagent.steps.node.wait_for_packages import after_packages
 from nodeagent.steps.swarm import manage_members, node_labels
@@ -22,7 +22,7 @@ from nodeagent.steps.swarm import step as swarm
 
 STEPS: tuple[AnyStep, ...] = (
     identity.STEP,
-    defer_while_as_found(kernel.STEP),
+    defer_while_as_found(kernel_memory_accounting.STEP),
     secret_files.STEP,
     defer_while_as_found(dns.STEP),
     consul.STEP,
@@ -30,7 +30,7 @@ STEPS: tuple[AnyStep, ...] = (
     after_packages(defer_while_as_found(engine.STEP, engine.diff_as_found)),
     quorum.STEP,
     defer_while_as_found(metadata_block.STEP, metadata_block.diff_as_found),
-    after_packages(ports.STEP),
+    after_packages(firewall.STEP),
     acl.STEP,
     engine_credentials.STEP,
     swarm.STEP,

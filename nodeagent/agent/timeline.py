@@ -24,7 +24,7 @@ from nodeagent.machine import records
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.machine.records import Seconds
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 
 SCHEMA_VERSION = 1
 MAX_BOOTS = 5

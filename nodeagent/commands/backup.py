@@ -69,10 +69,10 @@ def local_backup_job() -> BackupJob:
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.host_wrappers import without_sd_notify
-    from nodeagent.steps.node import node_spec
+    from nodeagent.steps.node import resolve_spec
 
     host = without_sd_notify(local_host())
-    return BackupJob(node_spec.load(host), host, LocalBackupTools())
+    return BackupJob(resolve_spec.load(host), host, LocalBackupTools())
 
 
 def _take_now() -> None:
@@ -169,15 +169,15 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
     from nodeagent.machine.adapters.backup_tools import LocalBackupTools
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.spec import secrets
+    from nodeagent.spec import cluster_secrets
 
     files, pki = LocalFiles(), LocalPki()
     secrets_file = arguments.secrets_file
     if secrets_file is None and files.exists(paths.SECRETS):
         require_root("backup")
-        if secrets.has_cluster_key(files.read(paths.SECRETS) or ""):
+        if cluster_secrets.has_cluster_key(files.read(paths.SECRETS) or ""):
             secrets_file = paths.SECRETS
-    keys = secrets.load(secrets_file, "server", files, pki) if secrets_file else None
+    keys = cluster_secrets.load(secrets_file, "server", files, pki) if secrets_file else None
     return contents.read(LocalBackupTools(), path, contents.encryption_key(keys, pki), into)
 
 
@@ -201,7 +201,7 @@ def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> 
 def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
     """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
     from nodeagent.agent.status import columns, wrap_paragraph
-    from nodeagent.machine.terminal_text import one_line
+    from nodeagent.machine.sanitize_output import one_line
 
     for line in lines:
         is_row = line.startswith(" ")

@@ -160,12 +160,12 @@ def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
     from nodeagent.agent.status import columns
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.redaction import Redactor
-    from nodeagent.operations import change_list
+    from nodeagent.operations import baseline_change_list
 
     if arguments.cluster:
-        nodes = change_list.cluster_changes(context, local_host(), arguments.since)
+        nodes = baseline_change_list.cluster_changes(context, local_host(), arguments.since)
     else:
-        nodes = [change_list.local_changes(context, arguments.since)]
+        nodes = [baseline_change_list.local_changes(context, arguments.since)]
         if not nodes[0]["since"]:
             raise HostError("find", "a snapshot to compare with", NO_SNAPSHOT_HINT)
     listed: JsonObject = Redactor().value({"schema_version": 1, "nodes": nodes})
@@ -173,6 +173,6 @@ def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
         print(json.dumps(listed, indent=2))
         return
     width = max(columns(), 40)
-    indent = " " * change_list.TIME_COLUMNS
-    for line in change_list.format_lines(listed["nodes"]):
+    indent = " " * baseline_change_list.TIME_COLUMNS
+    for line in baseline_change_list.format_lines(listed["nodes"]):
         print(textwrap.fill(line, width, subsequent_indent=indent, break_on_hyphens=False))

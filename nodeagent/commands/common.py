@@ -112,7 +112,7 @@ def observe_step_states(report: StepCallback) -> None:
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.operations.provision import install
-    from nodeagent.steps.node import node_spec
+    from nodeagent.steps.node import resolve_spec
 
     def progress(result: StepResult) -> None:
         report(result.as_json())
@@ -124,7 +124,7 @@ def observe_step_states(report: StepCallback) -> None:
     ]
     if changes:
         progress(StepResult("install", "due", str(changes[0]), "nodeagent install"))
-    spec = node_spec.load(host, may_ask_provider=False)
+    spec = resolve_spec.load(host, may_ask_provider=False)
     run_cycle(spec, host, current_steps(spec, host), progress, paused="diagnose is looking")
 
 

@@ -77,9 +77,9 @@ def report_plans(report: StepCallback, spec_path: Path = paths.SPEC) -> None:
     from nodeagent.converge import cycle
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.machine.host_wrappers import without_sd_notify
-    from nodeagent.steps.node import node_spec
+    from nodeagent.steps.node import resolve_spec
 
     host = without_sd_notify(local_host())
-    spec = node_spec.load(host, spec_path)
+    spec = resolve_spec.load(host, spec_path)
     for preview in cycle.preview(spec, host, current_steps(spec, host)):
         report(plan_row(preview))

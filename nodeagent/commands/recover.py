@@ -50,14 +50,14 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.converge import cycle, pause
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations.recover import lost_quorum
-    from nodeagent.steps.node import node_spec
+    from nodeagent.steps.node import resolve_spec
 
     if arguments.rejoin and arguments.gone:
         raise UsageError(
             "--rejoin is for servers that survived, and --gone for the server that recovers first"
         )
     host = local_host()
-    spec = node_spec.load(host)
+    spec = resolve_spec.load(host)
     if not spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
     copies = lost_quorum.new_copies_directory(host.clock.now())

@@ -1,7 +1,7 @@
 """The verb `reset`: remove nodeagent from this machine, and restore the owner's files.
 
 A node has to leave its cluster first (`leave`), unless `--force` is given or it was adopted. The
-work is done in `operations/reset.py`.
+work is done in `operations/uninstall.py`.
 """
 
 from __future__ import annotations
@@ -44,22 +44,22 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("reset")
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.operations import reset
+    from nodeagent.operations import uninstall
     from nodeagent.operations.adoption.on_node import Autolock
 
     host = local_host()
     pause.refuse_if_paused(host.files)
     autolock = Autolock(host)
-    if reset.is_adopted(host):
-        reset.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
+    if uninstall.is_adopted(host):
+        uninstall.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
         autolock = Autolock.with_unlock_key(host)
         prepare_for_reset(autolock)
     with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
         if not is_acquired:
             hint = "systemctl disable --now nodeagent"
             raise RefusedError(f"the agent is running and would create it all again: {hint}")
-        reset.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
-        cycle = reset.reset(host, lambda _result: autolock.unlock())
+        uninstall.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
+        cycle = uninstall.reset(host, lambda _result: autolock.unlock())
     for result in cycle.results:
         print(f"{result.name}: {result.message}")
     return exit_code(cycle)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from nodeagent.agent.artifact_server import FileListener
     from nodeagent.converge.cycle import Cycle
     from nodeagent.features.services.external_dns import Relay
-    from nodeagent.features.services.ingress_services import IngressPublisher
+    from nodeagent.features.services.publish_ingress_list import IngressPublisher
     from nodeagent.features.services.registrar import Registrar
     from nodeagent.machine.protocols import Files
     from nodeagent.spec.spec import Spec
@@ -66,7 +66,7 @@ def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, Ingres
 
     Each has its own connections, because they run in background threads.
     """
-    from nodeagent.features.services.ingress_services import IngressPublisher
+    from nodeagent.features.services.publish_ingress_list import IngressPublisher
     from nodeagent.features.services.registrar import Registrar
     from nodeagent.machine.adapters.container_watcher import ContainerWatcher, healthy_container_ids
     from nodeagent.machine.adapters.local_host import local_host
@@ -87,8 +87,8 @@ def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, Ingres
 
 def _make_dns_relay(files: Files) -> Relay:
     """Return the relay that forwards DNS queries from outside the cluster to Consul."""
-    from nodeagent.machine.adapters.dns_relay import DnsRelay
-    from nodeagent.machine.consul_api import dns_endpoint
+    from nodeagent.machine.adapters.external_dns_relay import DnsRelay
+    from nodeagent.machine.consul_responses import dns_endpoint
 
     def consul_dns_endpoint() -> tuple[str, int]:
         return dns_endpoint(json_text.parse(files.read(paths.CONSUL_CONFIG) or "{}"))
@@ -138,15 +138,15 @@ def run(arguments: argparse.Namespace) -> int:
     """
     require_root("run")
     gc.disable()  # imported objects stay, and scanning them for garbage takes a tenth of the time
-    from nodeagent.machine.adapters import prefetch
+    from nodeagent.machine.adapters import startup_warmup
 
     node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
-    prefetch.start()
+    startup_warmup.start()
     from nodeagent.agent import artifact_server, baseline_timer, timeline, watchers
     from nodeagent.features.backups.timer import BackupTimer
     from nodeagent.features.drain import on_shutdown
     from nodeagent.features.overlay_fdb.timer import FdbRepairTimer
-    from nodeagent.features.ports.knocking import PortKnocker
+    from nodeagent.features.ports.firewall_knocking import PortKnocker
     from nodeagent.features.services import external_dns
     from nodeagent.machine.adapters import steps_socket
     from nodeagent.machine.adapters.local_host import local_host

@@ -77,13 +77,13 @@ def run_new(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.spec import secrets
+    from nodeagent.spec import cluster_secrets
 
     files = LocalFiles()
     file = arguments.file
     if file == Path("-"):
-        new_secrets = secrets.new(LocalPki(), SystemClock().now())
-        text = secrets.dump(new_secrets)
+        new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
+        text = cluster_secrets.dump(new_secrets)
         sys.stdout.write(text.reveal())
         warn_if_output_is_readable()
         return Exit.OK
@@ -91,8 +91,8 @@ def run_new(arguments: argparse.Namespace) -> int:
         raise UsageError(
             f"{file} is there already, and a lost cluster key is a lost cluster: name another file"
         )
-    new_secrets = secrets.new(LocalPki(), SystemClock().now())
-    text = secrets.dump(new_secrets)
+    new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
+    text = cluster_secrets.dump(new_secrets)
     files.write(file, text.reveal(), 0o600)
     print(
         f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "

@@ -46,13 +46,13 @@ def run_compose(_arguments: argparse.Namespace) -> int:
     """Write the file to standard output; raises HostError when the System Engine is not there."""
     require_root("compose")
     from nodeagent.machine.adapters.probes import LocalProbes
-    from nodeagent.operations import compose
+    from nodeagent.operations import export_as_compose
 
     consul = _own_consul()
     if consul.runtime == "unit":
-        text = compose.render_unit(consul.image)
+        text = export_as_compose.render_unit(consul.image)
     else:
-        text = compose.render(compose.inspect_containers(LocalProbes()))
+        text = export_as_compose.render(export_as_compose.inspect_containers(LocalProbes()))
     sys.stdout.write(text)
     return Exit.OK
 
@@ -74,7 +74,7 @@ def run_consul(arguments: argparse.Namespace) -> int:
     """
     require_root("consul")
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
+    from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
     from nodeagent.steps.consul.consul_config import CONTAINER
 
     command = [str(paths.CONSUL_BINARY)]

@@ -71,9 +71,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 def spec_with_updates(host: Host) -> NodeSpec:
     """Return this node's spec; raises RefusedError if it asks for no updates."""
-    from nodeagent.steps.node import node_spec
+    from nodeagent.steps.node import resolve_spec
 
-    spec = node_spec.load(host)
+    spec = resolve_spec.load(host)
     if spec.updates.window is None:
         raise RefusedError(
             f"{paths.SPEC} asks for no updates: add `updates: {{window: 02:00-05:00}}`"

@@ -23,7 +23,7 @@ from nodeagent.commands.common import require_root
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.spec.secrets import ServerSecrets
+    from nodeagent.spec.cluster_secrets import ServerSecrets
     from nodeagent.spec.spec import Cluster, Role
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
     from nodeagent.commands import spec_argument
     from nodeagent.machine.adapters.http_download import WebFetcher
-    from nodeagent.operations.provision import cluster_files, new_machines
+    from nodeagent.operations.provision import cluster_files, spec_from_running_cluster
     from nodeagent.spec import spec
 
     secrets_file: Path | None = arguments.secrets_file
@@ -72,12 +72,12 @@ def run(arguments: argparse.Namespace) -> int:
 
         if arguments.role is None:
             raise UsageError("name the machine's role: --role server or --role worker")
-        cluster = new_machines.running_cluster(local_host())
+        cluster = spec_from_running_cluster.running_cluster(local_host())
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
         cluster_file = spec_argument.load(arguments.cluster, spec.Cluster, default_image="")
-        cluster = new_machines.with_agent_digest(cluster_file, WebFetcher())
+        cluster = spec_from_running_cluster.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
         secrets_here = secrets_file or Path(cluster_files.SECRETS_FILE_NAME)
         if location and (arguments.restore or not cluster.restore.sha256):
@@ -206,11 +206,13 @@ def print_for_role(
         from nodeagent.machine.adapters.clock import SystemClock
         from nodeagent.machine.adapters.files import LocalFiles
         from nodeagent.machine.adapters.pki import LocalPki
-        from nodeagent.spec import secrets
+        from nodeagent.spec import cluster_secrets
 
         pki = LocalPki()
-        server_secrets = keys or secrets.load(secrets_file or Path(), "server", LocalFiles(), pki)
-        assert isinstance(server_secrets, secrets.ServerSecrets)
+        server_secrets = keys or cluster_secrets.load(
+            secrets_file or Path(), "server", LocalFiles(), pki
+        )
+        assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
         now = SystemClock().now()
         secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)
     sys.stdout.write(cloud_config.render(cluster, role, secrets_json))

@@ -93,7 +93,7 @@ def verify_file_digests(cluster: Cluster, file_name: str) -> None:
 
 def run_schema(_arguments: argparse.Namespace) -> int:
     """Print the schema, with which editors check and complete a node.yaml."""
-    from nodeagent.spec import schema
+    from nodeagent.spec import json_schema
 
-    print(json.dumps(schema.json_schema(), indent=2))
+    print(json.dumps(json_schema.json_schema(), indent=2))
     return Exit.OK

@@ -23,10 +23,10 @@ from nodeagent.errors import HostError, Secret
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import ENGINE_CERTIFICATE_LIFETIME_S, NodeTokens, ServerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import ENGINE_CERTIFICATE_LIFETIME_S, NodeTokens, ServerSecrets
+from nodeagent.spec.credential_requests import EngineRequest, TokenRequest
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.worker_requests import EngineRequest, TokenRequest
 
 MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
 MAX_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
@@ -90,7 +90,7 @@ class CreateNodeToken:
     def apply(self, host: Host) -> None:
         def new_token() -> Secret:
             seed = host.pki.seed()
-            return secrets.derive_token(host.pki, seed, "node token")
+            return cluster_secrets.derive_token(host.pki, seed, "node token")
 
         own_tokens = self.present
         if own_tokens is None:
@@ -194,8 +194,8 @@ class PublishWorkerSecrets:
 
     def apply(self, host: Host) -> None:
         now = host.clock.now()
-        worker_secrets = secrets.for_workers(self.secrets, self.spec, host.pki, now)
-        text = secrets.dump(worker_secrets).reveal()
+        worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
+        text = cluster_secrets.dump(worker_secrets).reveal()
         _compare_and_set(host, self.key, text, self.seen_index)
 
 
@@ -212,8 +212,8 @@ class ReduceSecrets:
 
     def apply(self, host: Host) -> None:
         now = host.clock.now()
-        worker_secrets = secrets.for_workers(self.secrets, self.spec, host.pki, now)
-        text = secrets.dump(worker_secrets).reveal()
+        worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
+        text = cluster_secrets.dump(worker_secrets).reveal()
         host.files.write(self.path, text, 0o600)
 
 

@@ -26,7 +26,7 @@ from nodeagent.errors import HostError, without_tokens
 from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)

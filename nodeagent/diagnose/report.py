@@ -24,7 +24,7 @@ from nodeagent.diagnose.findings import (
 )
 from nodeagent.errors import Exit
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.terminal_text import one_line, trusted
+from nodeagent.machine.sanitize_output import one_line, trusted
 
 PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"

@@ -27,7 +27,7 @@ from nodeagent.machine.model import (
     ManagerInfo,
     SwarmNode,
 )
-from nodeagent.machine.published_containers import RunningContainer
+from nodeagent.machine.parse_container_ports import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 

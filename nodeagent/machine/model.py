@@ -260,7 +260,7 @@ class RaftPeer:
     """One Consul server that has a vote."""
 
     id: str  # its node id
-    name: str  # its address until its name is known: see steps/consul/voter_names.py
+    name: str  # its address until its name is known: see steps/consul/saved_voter_names.py
     address: str
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject
 
 

@@ -22,7 +22,7 @@ from nodeagent.errors import HostError
 from nodeagent.features.backups import status_text
 from nodeagent.machine.model import NODE_SERVICE, RESERVED_SERVICE_NAMES, JsonObject, service_id
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.machine.terminal_text import one_line, one_line_each
+from nodeagent.machine.sanitize_output import one_line, one_line_each
 from nodeagent.machine.versions import version_numbers
 from nodeagent.steps.records.backup_records import BackupSummary
 

@@ -21,8 +21,8 @@ from nodeagent.errors import HostError, Secret, UsageError
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, KeyringAction, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import Purpose, SeedsByPurpose, ServerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import Purpose, SeedsByPurpose, ServerSecrets
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records import kv_keys, swarm_record
@@ -125,11 +125,11 @@ class Rotation:
         """Return the servers' secrets: this node's, or those in Consul if they are newer."""
         role = self.spec.role
         pki = self.host.pki
-        current = secrets.load(paths.SECRETS, role, self.host.files, pki)
+        current = cluster_secrets.load(paths.SECRETS, role, self.host.files, pki)
         entry = self._published_entry()
         if entry is not None:
             source_name = f"Consul's {self._secrets_key}"
-            published = secrets.parse(entry.value, source_name, role, pki)
+            published = cluster_secrets.parse(entry.value, source_name, role, pki)
             if published.serial > current.serial:
                 current = published
         assert isinstance(current, ServerSecrets)
@@ -167,7 +167,7 @@ class Rotation:
     def _publish(self, old: ServerSecrets, new: ServerSecrets) -> ServerSecrets:
         """Put new secrets into Consul, if `old` are still the latest; return them with a serial."""
         new = replace(new, serial=old.serial + 1)
-        text = secrets.dump(new).reveal()
+        text = cluster_secrets.dump(new).reveal()
         entry = self._published_entry() or ABSENT
         op = Op("cas", self._secrets_key, text, index=entry.index)
         # Otherwise keys that somebody else wrote after this command read them would be lost.
@@ -184,7 +184,7 @@ class Rotation:
         if current.rotating != "gossip":
             return
         seeds = current.seeds("gossip")
-        key = secrets.gossip_key(self.host.pki, seeds[position])
+        key = cluster_secrets.gossip_key(self.host.pki, seeds[position])
         self.host.consul.change_keyring(action, key)
 
     def _wait_applied(

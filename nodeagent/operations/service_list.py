@@ -13,10 +13,10 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.agent.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
 from nodeagent.errors import HostError
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES, JsonObject
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.machine.terminal_text import one_line_each
+from nodeagent.machine.sanitize_output import one_line_each
 
 CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
 MAX_INVALID_NAME_LENGTH = 80  # characters shown of an invalid service name

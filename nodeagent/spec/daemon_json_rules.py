@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.dockerd_cli import major_minor
 from nodeagent.spec.daemon_json_schema import closest_match
 from nodeagent.spec.engine_options import (
     CLUSTER_STORE_OPTIONS,

@@ -1,10 +1,10 @@
 """Defines the spec: one node's desired state (`node.yaml`), or what all share (a cluster file).
 
-The dataclasses below are the only definition of its keys. `reader.py` reads YAML by them, schema.py
-and docs/spec.md are generated from them, and the rest of the program uses their instances. To add a
-key, add a field: its type (`value_types.py`) says which values are allowed, its description is what
-users read, and its default must keep the present behaviour of nodes that lack the key. Then run
-`make schema reference`.
+The dataclasses below are the only definition of its keys. `reader.py` reads YAML by them,
+json_schema.py and docs/spec.md are generated from them, and the rest of the program uses their
+instances. To add a key, add a field: its type (`value_types.py`) says which values are allowed, its
+description is what users read, and its default must keep the present behaviour of nodes that lack
+the key. Then run `make schema reference`.
 
 Reading is strict. An unknown or repeated key, or a value of the wrong type, is rejected, because a
 mistake that passes here shows up only on a machine that has no console. All problems of a file are
@@ -25,7 +25,7 @@ import yaml
 
 from nodeagent.errors import SpecError
 from nodeagent.machine.adapters import input_file
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.spec import document, value_types
 from nodeagent.spec.reader import Reader
 
@@ -605,5 +605,5 @@ def tuple_as_list(value: Any) -> Any:
 
 #: A spec with everything filled in that node.yaml leaves to the machine: its address, the
 #: provider's metadata, and what runs its Consul. Steps take this type, and
-#: `steps/node/node_spec.py` returns it.
+#: `steps/node/resolve_spec.py` returns it.
 NodeSpec = NewType("NodeSpec", Spec)

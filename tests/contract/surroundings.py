@@ -22,7 +22,7 @@ from nodeagent import paths
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import Secret
 from nodeagent.machine.adapters.consul import LocalConsul
-from nodeagent.spec.secrets import NodeTokens
+from nodeagent.spec.cluster_secrets import NodeTokens
 from nodeagent.steps.consul import consul_config, consul_versions, secret_files
 from tests.lab import images
 from tests.lab.host import Waiting, run, wait_until

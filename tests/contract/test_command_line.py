@@ -14,7 +14,7 @@ import pytest
 from nodeagent.errors import Exit
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
 from tests.unit.fakes import SPEC
@@ -33,7 +33,9 @@ def spec(tmp_path: Path) -> Path:
 @pytest.fixture
 def keys(tmp_path: Path) -> Path:
     path = tmp_path / "secrets.json"
-    LocalFiles().write(path, secrets.dump(secrets.new(LocalPki(), time.time())).reveal(), 0o600)
+    LocalFiles().write(
+        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
+    )
     return path
 
 
@@ -174,7 +176,7 @@ def after_run(spec: Path, expression: str) -> str:
         "from nodeagent.commands import run\n"
         "run.require_root = lambda _: None; paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
-        "from nodeagent.machine.adapters import prefetch\n"
+        "from nodeagent.machine.adapters import startup_warmup\n"
         f"print(int(code), {expression})"
     )
     return command("-c", script).stdout.splitlines()[-1]
@@ -183,7 +185,7 @@ def after_run(spec: Path, expression: str) -> str:
 HAS_STEPS = "'nodeagent.agent.step_order' in sys.modules"
 
 
-HAS_KEYS = "prefetch.PKI_PROCESS.running is not None"
+HAS_KEYS = "startup_warmup.PKI_PROCESS.running is not None"
 
 
 def test_run_loads_what_diagnoses_only_after_a_failure(spec: Path) -> None:
@@ -219,7 +221,7 @@ def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
 
 def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import image_archives\n"
+        "import sys; from nodeagent.machine.adapters import image_pull_extract\n"
         "print({'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"
@@ -287,7 +289,7 @@ def test_python_dash_m(spec: Path) -> None:
 def test_a_bug_shows_its_traceback_and_is_1() -> None:
     script = (
         "from nodeagent import cli\n"
-        "from nodeagent.spec import schema\n"
+        "from nodeagent.spec import json_schema as schema\n"
         "schema.json_schema = lambda: 1 / 0\n"
         "raise SystemExit(cli.main(['schema']))"
     )

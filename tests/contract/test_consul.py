@@ -51,14 +51,14 @@ from nodeagent.machine.model import (
     Service,
     Token,
 )
+from nodeagent.machine.parse_container_ports import PublishedPort, RunningContainer
 from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
-from nodeagent.machine.published_containers import PublishedPort, RunningContainer
 from nodeagent.operations import cluster_status, service_list
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import node_token
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import node_token
 from nodeagent.steps.classic import membership
-from nodeagent.steps.consul import acl, voter_names
+from nodeagent.steps.consul import acl, saved_voter_names
 from nodeagent.steps.consul.secret_files import certificate_names
 from nodeagent.steps.records import kv_keys
 from tests.contract.surroundings import (
@@ -1034,7 +1034,7 @@ def test_a_new_worker_can_only_ask(rig: Rig) -> None:
 
 
 def test_the_gossip_key_changes_in_three_steps(rig: Rig) -> None:
-    old, new = secrets.derive_keys(server_secrets(), PKI).gossip[0], PKI.seed()
+    old, new = cluster_secrets.derive_keys(server_secrets(), PKI).gossip[0], PKI.seed()
     for _ in range(2):  # each may be repeated
         rig.agent.change_keyring("install", new)
     with pytest.raises(HostError, match="key"):
@@ -1206,7 +1206,7 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
         assert {peer.address for peer in after.peers} == set(names)
         # So a server of a release without a record of its own has it still.
         files = FakeFiles({paths.CONSUL_MEMBERS: snapshot.read_text("utf-8")})
-        named = voter_names.with_peer_names(after, survivor.agent.members(), files)
+        named = saved_voter_names.with_peer_names(after, survivor.agent.members(), files)
         assert {peer.address: peer.name for peer in named.peers} == names
 
 

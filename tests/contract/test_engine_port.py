@@ -17,14 +17,14 @@ from pathlib import Path
 import pytest
 
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import ServerSecrets, engine_authorities
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import ServerSecrets, engine_authorities
 from tests.unit.fakes import make_spec
 
 PKI = LocalPki()
 NOW = time.time()
 ADDRESS = "127.0.0.2"  # one of this machine's that no certificate names by itself
-CLUSTER, OTHER = secrets.new(PKI, NOW), secrets.new(PKI, NOW)
+CLUSTER, OTHER = cluster_secrets.new(PKI, NOW), cluster_secrets.new(PKI, NOW)
 LIFETIME_S = 3600.0
 TIMEOUT_S = 10
 
@@ -40,7 +40,7 @@ def workers(kept: ServerSecrets = CLUSTER, address: str = ADDRESS) -> str:
     """What a worker has had signed for its Engine's port."""
     made = PKI.request("worker21").reveal()
     [key], [request] = (
-        secrets.pem_blocks(made, kind) for kind in ("PRIVATE KEY", "CERTIFICATE REQUEST")
+        cluster_secrets.pem_blocks(made, kind) for kind in ("PRIVATE KEY", "CERTIFICATE REQUEST")
     )
     authority = engine_authorities(kept, PKI)[0]
     return PKI.sign(*authority, request, ("worker21",), (address,), LIFETIME_S, NOW) + key
@@ -48,7 +48,7 @@ def workers(kept: ServerSecrets = CLUSTER, address: str = ADDRESS) -> str:
 
 def shared_by_workers() -> str:
     """What all workers show to Consul, by user-data."""
-    return secrets.for_workers(CLUSTER, make_spec(), PKI, NOW).certificate.reveal()
+    return cluster_secrets.for_workers(CLUSTER, make_spec(), PKI, NOW).certificate.reveal()
 
 
 def shown_to_consul() -> str:

@@ -22,7 +22,7 @@ import requests
 
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import image_registry
-from nodeagent.machine.adapters.image_archives import ImageArchives
+from nodeagent.machine.adapters.image_pull_extract import ImageArchives
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.protocols import Images as Protocol
 from tests.contract.surroundings import Process, needs_root, own_network

@@ -32,7 +32,7 @@ import yaml
 from nodeagent import paths
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.operations.provision import cloud_config
-from nodeagent.spec import secrets, spec
+from nodeagent.spec import cluster_secrets, spec
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import LabError, Waiting, wait_until
@@ -108,9 +108,9 @@ def cluster_file(lab: Lab, **changes: object) -> dict[str, Any]:
 
 
 @functools.cache
-def server_secrets() -> secrets.ServerSecrets:
+def server_secrets() -> cluster_secrets.ServerSecrets:
     """The servers' keys, which all secured clusters of this process share."""
-    return secrets.new(LocalPki(), time.time())
+    return cluster_secrets.new(LocalPki(), time.time())
 
 
 def user_data(cluster: Mapping[str, Any], role: spec.Role) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.features.disk import image_origins
-from nodeagent.steps.node import data_disks
+from nodeagent.steps.node import check_data_mounts
 from tests.lab import cluster, registry
 from tests.lab.data_disks import LOOP_DEVICES
 from tests.lab.host import Waiting, run, wait_until
@@ -131,4 +131,4 @@ def attach_disk(machine: Machine) -> None:
     machine.write("/etc/fstab", f"/{file} {MOUNT_POINT} ext4 loop 0 0\n")
     machine.write(str(paths.DAEMON_JSON), json.dumps({"data-root": f"{MOUNT_POINT}/docker"}))
     containerd = f'root = "{MOUNT_POINT}/containerd"\ndisabled_plugins = ["cri"]\n'
-    machine.write(str(data_disks.CONTAINERD_CONFIG), containerd)
+    machine.write(str(check_data_mounts.CONTAINERD_CONFIG), containerd)

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.lab import cluster, host, images
 from tests.lab.host import LabError, Process, Waiting, wait_until
 from tests.lab.lab import BRIDGE, PREFIX_BITS, Lab, Machine
@@ -471,17 +471,17 @@ def servers_secrets(servers: list[Machine]) -> dict[str, bytes]:
     """The secrets that only servers may have, by name; keys as bytes and in base64."""
     pki = LocalPki()
     text = servers[0].read("/etc/nodeagent/secrets.json")
-    parsed = secrets.parse(text, "secrets.json", "server", pki)
-    assert isinstance(parsed, secrets.ServerSecrets)
+    parsed = cluster_secrets.parse(text, "secrets.json", "server", pki)
+    assert isinstance(parsed, cluster_secrets.ServerSecrets)
     by_name: dict[str, bytes] = {}
     seeds = {parsed.cluster_key.reveal()}
-    for purpose in secrets.PURPOSES:
+    for purpose in cluster_secrets.PURPOSES:
         seeds |= {seed.reveal() for seed in parsed.seeds(purpose)}
     for number, seed in enumerate(sorted(seeds)):
         by_name[f"seed {number} in base64"] = seed.rstrip("=").encode()
         by_name[f"seed {number}"] = base64.b64decode(seed)
     by_name["the CA's key"] = _private_value(pki._authority_key(parsed.seeds("ca")[0]))
-    token = secrets.derive_keys(parsed, pki).server_token
+    token = cluster_secrets.derive_keys(parsed, pki).server_token
     assert token is not None
     by_name["server token"] = token.reveal().encode()
     by_name["managers' join token"] = managers_secret(servers[0])

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from nodeagent import paths
 from nodeagent.errors import Secret
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec.worker_requests import TokenRequest, request_id
+from nodeagent.spec.credential_requests import TokenRequest, request_id
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.intruder import (

@@ -11,7 +11,7 @@ from nodeagent import paths
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text, stored_containers
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject, short_hostname
 
 ENGINE_TIMEOUT_S = 0.6

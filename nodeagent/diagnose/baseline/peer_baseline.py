@@ -13,12 +13,12 @@ import re
 import zlib
 from dataclasses import dataclass
 
-from nodeagent.diagnose.baseline import describe_change, topics
+from nodeagent.diagnose.baseline import classify_changes, describe_change
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
 from nodeagent.machine import json_text
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 
 MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
 MAX_UNPACKED_BYTES = 524_288
@@ -104,7 +104,7 @@ def _is_comparable(subject: str, name: str, item: Item) -> bool:
         ):
             return False
     if subject in _COMPARED_IF_IN_TOPIC:
-        return bool(topics.topic_of_difference(Difference(subject, name, None, item)))
+        return bool(classify_changes.topic_of_difference(Difference(subject, name, None, item)))
     return not ENGINE_BRIDGE.search(name)
 
 

@@ -12,6 +12,7 @@ from nodeagent.diagnose.checks import (
     agent,
     backups,
     boltdb_files,
+    can_diagnose,
     cloudinit,
     consul,
     consul_cluster,
@@ -20,10 +21,9 @@ from nodeagent.diagnose.checks import (
     host,
     network,
     packages,
-    preconditions,
-    service_dns,
     service_registration,
     swarm,
+    swarm_dns,
     units,
 )
 from nodeagent.diagnose.facts import (
@@ -31,6 +31,8 @@ from nodeagent.diagnose.facts import (
     active_probes,
     baseline_diff,
     engine_config,
+    overlay_ping,
+    spec_and_status,
     workloads,
 )
 from nodeagent.diagnose.facts import boltdb_files as boltdb_facts
@@ -39,18 +41,16 @@ from nodeagent.diagnose.facts import consul_cluster as consul_cluster_facts
 from nodeagent.diagnose.facts import engine as engine_facts
 from nodeagent.diagnose.facts import host as host_facts
 from nodeagent.diagnose.facts import network as network_facts
-from nodeagent.diagnose.facts import overlay as overlay_facts
 from nodeagent.diagnose.facts import packages as packages_facts
-from nodeagent.diagnose.facts import preconditions as precondition_facts
-from nodeagent.diagnose.facts import service_dns as service_dns_facts
 from nodeagent.diagnose.facts import service_registration as registration_facts
 from nodeagent.diagnose.facts import steps as steps_facts
 from nodeagent.diagnose.facts import swarm as swarm_facts
+from nodeagent.diagnose.facts import swarm_dns as swarm_dns_facts
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
 SOURCES: tuple[FactSource[Any], ...] = (
-    *precondition_facts.SOURCES,
+    *spec_and_status.SOURCES,
     *steps_facts.SOURCES,
     *host_facts.SOURCES,
     *packages_facts.SOURCES,
@@ -63,15 +63,15 @@ SOURCES: tuple[FactSource[Any], ...] = (
     *engine_config.SOURCES,
     *engine_facts.SOURCES,
     *swarm_facts.SOURCES,
-    *overlay_facts.SOURCES,
-    *service_dns_facts.SOURCES,
+    *overlay_ping.SOURCES,
+    *swarm_dns_facts.SOURCES,
     *baseline_diff.SOURCES,
     *active_probes.SOURCES,
     *workloads.SOURCES,
 )
 
 CHECKS: tuple[Check, ...] = (
-    *preconditions.CHECKS,
+    *can_diagnose.CHECKS,
     *host.CHECKS,
     *packages.CHECKS,
     *boltdb_files.CHECKS,
@@ -83,7 +83,7 @@ CHECKS: tuple[Check, ...] = (
     *service_registration.CHECKS,
     *engine.CHECKS,
     *swarm.CHECKS,
-    *service_dns.CHECKS,
+    *swarm_dns.CHECKS,
     *backups.CHECKS,
     *agent.CHECKS,
     *functional.CHECKS,

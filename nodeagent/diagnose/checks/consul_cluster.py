@@ -42,7 +42,7 @@ from nodeagent.diagnose.facts.consul_cluster import (
     RaftServerFacts,
     ServerHealth,
 )
-from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
+from nodeagent.diagnose.facts.spec_and_status import CLOCK, SPEC
 from nodeagent.diagnose.findings import (
     Facts,
     Finding,
@@ -58,7 +58,7 @@ from nodeagent.diagnose.step_findings import (
     step_findings,
     wake_agent_command,
 )
-from nodeagent.machine.consul_api import WRONG_GOSSIP_KEY, majority
+from nodeagent.machine.consul_responses import WRONG_GOSSIP_KEY, majority
 from nodeagent.machine.model import SERVICE_ID_PREFIX
 from nodeagent.steps.consul import node_registration
 

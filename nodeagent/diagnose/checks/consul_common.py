@@ -20,7 +20,7 @@ from nodeagent.diagnose.facts.consul_cluster import (
     ConsulAgentFacts,
     ConsulSelfFacts,
 )
-from nodeagent.diagnose.facts.preconditions import CLOCK, SPEC
+from nodeagent.diagnose.facts.spec_and_status import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import ProcessFacts
 from nodeagent.diagnose.findings import Facts, Finding, failure
 from nodeagent.diagnose.step_findings import find_step, step_finding

@@ -1,7 +1,8 @@
 """Checks that the Engine answers, and has its data, containerd, its port and its cluster store.
 
 CHECKS has all checks of the Engine, causes before consequences: those of its options come first
-(engine_config.py), and those of what its containers need come late (engine_containers.py).
+(engine_config.py), and those of what its containers need come late
+(container_networking_and_logs.py).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent import paths
-from nodeagent.diagnose.checks import engine_config, engine_containers
+from nodeagent.diagnose.checks import container_networking_and_logs, engine_config
 from nodeagent.diagnose.checks.engine_common import (
     BROKEN_WITHOUT_SWARM,
     MAX_QUOTING_CAUSE_LENGTH,
@@ -45,7 +46,7 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import StepFilter, step_findings
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
 from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 from nodeagent.spec.engine_options import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
@@ -494,7 +495,7 @@ CHECKS = (
         "the Engine uses the storage driver that has its images",
         _check_storage_driver,
     ),
-    *engine_containers.CHECKS,
+    *container_networking_and_logs.CHECKS,
     Check("eng.proxy", "engine", "the Engine's proxies answer", _check_proxy, REQUIRES_SOCKET),
     Check(
         "eng.warnings",

@@ -24,7 +24,7 @@ from nodeagent.diagnose.facts.engine_config import (
     options_in,
 )
 from nodeagent.diagnose.findings import Facts, Finding, failure
-from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.dockerd_cli import major_minor
 from nodeagent.spec.engine_options import Options
 
 Commands = tuple[str, ...]  # of a fix, to be copied into a shell

@@ -53,7 +53,7 @@ from nodeagent.diagnose.facts.engine_config import (
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, warning
 from nodeagent.diagnose.safe_advice import move_away_command
 from nodeagent.diagnose.step_findings import StepFilter, find_step, step_findings
-from nodeagent.machine import dockerd_flags
+from nodeagent.machine import dockerd_cli
 from nodeagent.machine.model import JsonObject
 from nodeagent.spec import daemon_json_rules, daemon_json_schema, engine_options
 from nodeagent.spec.daemon_json_schema import (
@@ -229,7 +229,7 @@ def _unknown_keys_in(error: str) -> list[str]:
 
 def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     """Return why this Engine cannot know a key, according to our tables; "" if it may know it."""
-    number = dockerd_flags.major_minor(build)
+    number = dockerd_cli.major_minor(build)
     if key in REMOVED_IN and number >= REMOVED_IN[key]:
         if key in CLUSTER_STORE_KEYS:
             return daemon_json_rules.store_removed_message(key, build)

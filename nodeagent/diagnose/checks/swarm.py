@@ -1,8 +1,8 @@
 """Checks that this node is in its cluster's Swarm, native or classic, and takes part in it.
 
 The facts come from diagnose/facts/swarm.py, and the source `swarm.overlay` from
-diagnose/facts/overlay.py. Most checks are about a native Swarm and yield nothing in a classic one.
-The last two are only about a classic Swarm.
+diagnose/facts/overlay_ping.py. Most checks are about a native Swarm and yield nothing in a classic
+one. The last two are only about a classic Swarm.
 
 A native Swarm's node certificate can be read while the Engine is down. Its subject has the Swarm's
 id as O, the role as OU and the node's id as CN.
@@ -24,7 +24,7 @@ from nodeagent.diagnose.checks.network import (
     create_overlay_command,
 )
 from nodeagent.diagnose.facts.network import INTERFACES, interface_addresses
-from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS
+from nodeagent.diagnose.facts.spec_and_status import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
     SWARM_CONTAINERS,
     SWARM_ENGINE,
@@ -44,7 +44,7 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import find_step, step_finding
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import JsonObject
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND

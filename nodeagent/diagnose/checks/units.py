@@ -19,11 +19,11 @@ from nodeagent.diagnose.checks.consul_common import exit_reason
 from nodeagent.diagnose.checks.engine_common import socket_is_directory_finding
 from nodeagent.diagnose.facts import since_boot_s
 from nodeagent.diagnose.facts.consul import CONSUL_FILES
-from nodeagent.diagnose.facts.preconditions import CLOCK, MODE, SPEC, STATUS, UNITS
+from nodeagent.diagnose.facts.spec_and_status import CLOCK, MODE, SPEC, STATUS, UNITS
 from nodeagent.diagnose.facts.units import AGENT, PROCESS_STATES, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.diagnose.step_findings import MAX_CAUSE_LENGTH, wake_agent_command
-from nodeagent.steps.node.service_prerequisites import unmask_command
+from nodeagent.steps.node.ensure_unit_and_image import unmask_command
 
 MAX_RESTARTS = 3
 SYSTEMD_EXIT_STATUSES = range(200, 246)  # when it cannot execute a program: systemd.exec(5)

@@ -23,20 +23,20 @@ from nodeagent.diagnose.baseline import capture_host
 from nodeagent.diagnose.facts import (
     Context,
     FactSource,
-    apt,
+    apt_update_probe,
+    container_firewall_probe,
     map_concurrently,
     parse_json_object,
-    published_ports,
 )
 from nodeagent.diagnose.facts.baseline_diff import capture_context, find_baseline
 from nodeagent.diagnose.facts.engine_config import options_in, parse_daemon_json
 from nodeagent.diagnose.facts.workloads import read_containers
 from nodeagent.errors import HostError
-from nodeagent.machine.consul_api import dns_endpoint
+from nodeagent.machine.consul_responses import dns_endpoint
 from nodeagent.machine.probe_protocol import WriteTarget
 from nodeagent.machine.stored_containers import StoredContainer
 from nodeagent.spec.address import NoAddress, cluster_address
-from nodeagent.steps.node.resolv_conf import parse_nameservers
+from nodeagent.steps.node.parse_resolv_conf import parse_nameservers
 
 MAX_PROBES = 100  # of one kind
 PROBE_TIMEOUT_S = 4.0
@@ -232,10 +232,12 @@ def _probe_from_outside(context: Context) -> ProbeResults:
     if not context.comparison.runs_all_probes and not context.cached(find_baseline).passed_probes:
         return NO_RESULTS
     address = _own_address(context)
-    routes = published_ports.routes_to_probe(context, address, titles)
+    routes = container_firewall_probe.routes_to_probe(context, address, titles)
 
     def run_all(due: list[str]) -> dict[str, str]:
-        return published_ports.probe_routes(context, address, {name: routes[name] for name in due})
+        return container_firewall_probe.probe_routes(
+            context, address, {name: routes[name] for name in due}
+        )
 
     return _run_due_probes(context, routes, run_all)
 
@@ -257,7 +259,7 @@ def _probe_disks(context: Context) -> ProbeResults:
     """Write where the node and its containers write, as the same user, and check their mounts."""
     capture = context.cached(capture_context)
     engine_directories = (f"{capture.data_root}/{name}" for name in ENGINE_DIRECTORIES)
-    present = filter(context.exists, (*engine_directories, *apt.DIRECTORIES))
+    present = filter(context.exists, (*engine_directories, *apt_update_probe.DIRECTORIES))
     directories = (*DIRECTORIES, capture.data_root, *present)
     targets = {f"write to {path}": WriteTarget(path) for path in directories}
     wanted = set(_FSTAB_MOUNT_POINT.findall(context.read_text("/etc/fstab")))
@@ -366,7 +368,7 @@ def _probe_package_sources(context: Context) -> ProbeResults:
 
     def run_all(_due: list[str]) -> dict[str, str]:
         since = context.cached(find_baseline).at or context.probes.clock()["now"]
-        return {APT_PROBE: apt.update_error(context.probes, since + 1)}
+        return {APT_PROBE: apt_update_probe.update_error(context.probes, since + 1)}
 
     return _run_due_probes(
         context, [APT_PROBE] if context.exists("/usr/bin/apt-get") else [], run_all

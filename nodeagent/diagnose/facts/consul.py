@@ -14,8 +14,8 @@ from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource, parse_json_object
 from nodeagent.diagnose.facts.units import ProcessFacts, read_process
 from nodeagent.errors import HostError
-from nodeagent.machine import consul_api, consul_log, json_text
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine import consul_log, consul_responses, json_text
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.probe_protocol import Probes
 
 MAX_ENTRIES = 60  # of the log
@@ -139,7 +139,7 @@ def _port_holders(probes: Probes) -> dict[str, ProcessFacts]:
     for listener in probes.listeners():
         port = listener["port"]
         program = listener["program"]
-        if port in consul_api.PORTS and program != "consul":
+        if port in consul_responses.PORTS and program != "consul":
             holders[str(port)] = {"program": program, "pid": listener["pid"]}
     return holders
 

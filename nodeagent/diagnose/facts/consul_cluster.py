@@ -16,8 +16,8 @@ from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, parse_json_or_none
 from nodeagent.diagnose.facts.units import ProcessFacts, read_process
 from nodeagent.errors import HostError
-from nodeagent.machine import consul_api
-from nodeagent.machine.consul_api import dns_endpoint, nested_object
+from nodeagent.machine import consul_responses
+from nodeagent.machine.consul_responses import dns_endpoint, nested_object
 from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     NODE_SERVICE,
@@ -26,7 +26,7 @@ from nodeagent.machine.model import (
     service_id,
 )
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.steps.consul import voter_names
+from nodeagent.steps.consul import saved_voter_names
 
 HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
 _MAX_TEXT = 160  # characters of an error or of a check's output
@@ -119,7 +119,7 @@ class ConsulReader:
             page = self._probes.get(f"{HTTP}/").body
         except HostError as error:
             return error.cause
-        if not consul_api.is_consul_page(str(page)):
+        if not consul_responses.is_consul_page(str(page)):
             return "not Consul"
         self._tokens = parse_json_object(self._probes.read(str(paths.CONSUL_TOKENS)))
         return ""
@@ -200,7 +200,7 @@ def _query_agent(context: Context) -> ConsulAgentFacts:
 def _voter_names(context: Context, servers: list[RaftServerFacts]) -> dict[str, str]:
     """Return the Raft servers' names by address; gossip may no longer know all of them."""
     with contextlib.suppress(HostError, PermissionError):
-        return voter_names.names_by_address(
+        return saved_voter_names.names_by_address(
             {server["id"]: server["address"] for server in servers},
             record=context.read_text(paths.VOTER_NAMES),
             gossip=context.read_text(paths.CONSUL_MEMBERS),
@@ -226,7 +226,7 @@ def _connection_failure(context: Context) -> ConsulAgentFacts:
                 return {"http": error.cause, "listener": {}}
             listener = _http_listener(context)
             continue
-        if consul_api.is_consul_page(str(page)):
+        if consul_responses.is_consul_page(str(page)):
             return {}
         return {"http": "foreign", "listener": _http_listener(context)}
     if listener:
@@ -246,7 +246,7 @@ def _http_listener(context: Context) -> ProcessFacts:
 
 def _parse_agent_self(agent_self: JsonObject) -> ConsulSelfFacts:
     config = nested_object(agent_self, "Config")
-    servers = consul_api.raft_servers(consul_api.raft_stats(agent_self))
+    servers = consul_responses.raft_servers(consul_responses.raft_stats(agent_self))
     return {
         "datacenter": config.get("Datacenter", ""),
         "node_name": config.get("NodeName", ""),
@@ -261,12 +261,12 @@ def _parse_agent_self(agent_self: JsonObject) -> ConsulSelfFacts:
 
 
 def _parse_member(entry: JsonObject) -> MemberFacts:
-    member = consul_api.parse_member(entry)
+    member = consul_responses.parse_member(entry)
     tags = nested_object(entry, "Tags")
     return {
         "name": member.name,
         "address": member.address,
-        "status": consul_api.member_status(entry),
+        "status": consul_responses.member_status(entry),
         "is_server": member.server,
         "id": member.node_id,
         "version": member.version,
@@ -369,7 +369,7 @@ def _read_ingress(context: Context) -> dict[str, str]:
         return {}
     published_ports = re.findall(r"--dport (\d+) .*-j DNAT", rules)
     names: dict[str, str] = {}
-    for port in map(str, consul_api.PORTS):
+    for port in map(str, consul_responses.PORTS):
         if port in published_ports:
             names[port] = ""
     if not names:

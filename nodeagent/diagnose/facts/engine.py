@@ -19,9 +19,9 @@ from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, ret
 from nodeagent.diagnose.facts.engine_config import data_root, options_in, parse_daemon_json
 from nodeagent.errors import HostError
 from nodeagent.machine import stored_containers
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject, effective_options
-from nodeagent.machine.published_containers import CONFIG_FILE as CONTAINER_FILE
+from nodeagent.machine.parse_container_ports import CONFIG_FILE as CONTAINER_FILE
 from nodeagent.spec.engine_options import Options
 from nodeagent.steps.engine.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
 

@@ -17,10 +17,10 @@ from typing import Any, TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource, since_boot_s
 from nodeagent.errors import HostError
-from nodeagent.machine import dockerd_flags, json_text
+from nodeagent.machine import dockerd_cli, json_text
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.dockerd_flags import VALIDATE_SINCE, major_minor
+from nodeagent.machine.dockerd_cli import VALIDATE_SINCE, major_minor
 from nodeagent.machine.model import CommandWord, JsonObject
 from nodeagent.spec import engine_options
 from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT, Options
@@ -216,11 +216,11 @@ class DockerdProgram(TypedDict):
 
 
 def _dockerd_program(context: Context) -> DockerdProgram:
-    program = next(filter(context.exists, dockerd_flags.PROGRAMS), None)
+    program = next(filter(context.exists, dockerd_cli.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
     output = context.probes.version_output(str(program))
-    version = dockerd_flags.parse_version_output(output)
+    version = dockerd_cli.parse_version_output(output)
     has_consul = None
     names_store = engine_options.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
@@ -243,7 +243,7 @@ def _validation_error(context: Context, program: Path, version: str) -> str | No
         return ""
     try:
         command, _, _ = _show_unit(context)
-        validation = dockerd_flags.validate_command(program, command, paths.DAEMON_JSON)
+        validation = dockerd_cli.validate_command(program, command, paths.DAEMON_JSON)
         context.probes.run(*validation)
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time

@@ -23,7 +23,7 @@ from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.steps.node import data_disks, kernel
+from nodeagent.steps.node import check_data_mounts, kernel_memory_accounting
 
 JOURNAL = "/var/log/journal"
 LOW_SPACE_SHARE = 0.1  # with less free space than this, find out what takes the space
@@ -117,7 +117,7 @@ def _unmounted_disks(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
     mount_points = systemd.possible_mount_points(Path(_containerd_root(context)))
     try:
-        if not context.is_active(data_disks.CONTAINERD_UNIT):  # or systemd does not answer
+        if not context.is_active(check_data_mounts.CONTAINERD_UNIT):  # or systemd does not answer
             return []
         output = context.probes.run(*systemd.show_mounts_command(mount_points))
     except HostError:
@@ -132,8 +132,8 @@ def _unmounted_disks(context: Context) -> list[AbsentDisk]:
 
 def _containerd_root(context: Context) -> str:
     """Return the directory in which containerd keeps images."""
-    config = context.read_text(data_disks.CONTAINERD_CONFIG)
-    return str(data_disks.parse_containerd_root(config))
+    config = context.read_text(check_data_mounts.CONTAINERD_CONFIG)
+    return str(check_data_mounts.parse_containerd_root(config))
 
 
 def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
@@ -355,7 +355,9 @@ def _kernel_facts(context: Context) -> KernelFacts:
     cgroups = re.findall(r"^\S+ \S+ cgroup2? ", context.read_text("/proc/mounts"), re.M)
     return {
         "release": release,
-        "is_container": any(context.exists(marker) for marker in kernel.CONTAINER_MARKERS),
+        "is_container": any(
+            context.exists(marker) for marker in kernel_memory_accounting.CONTAINER_MARKERS
+        ),
         "is_modular": bool(loaded),
         "has_modules": context.exists(modules_directory),
         "modules": _module_states(context, modules_directory, loaded),

@@ -21,12 +21,12 @@ from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, ret
 from nodeagent.diagnose.facts.consul_cluster import ConsulReader
 from nodeagent.diagnose.facts.engine import networks_with_driver
 from nodeagent.errors import HostError
-from nodeagent.machine import consul_api
+from nodeagent.machine import consul_responses
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.spec.address import NoAddress, cluster_address
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.resolv_conf import (
+from nodeagent.steps.node.parse_resolv_conf import (
     MAX_SERVERS,
     STUB_SERVERS,
     is_resolved_configured,
@@ -354,7 +354,7 @@ def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
         return _members_in_serf_snapshot(context), []
     by_status: dict[str, list[str]] = {"alive": [], "failed": []}
     for entry in members:
-        addresses = by_status.setdefault(consul_api.member_status(entry), [])
+        addresses = by_status.setdefault(consul_responses.member_status(entry), [])
         addresses.append(entry["Addr"])
     return by_status["alive"], by_status["failed"]
 

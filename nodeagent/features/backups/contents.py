@@ -17,7 +17,7 @@ from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm_store import SwarmStore
-from nodeagent.spec.secrets import Secrets, ServerSecrets
+from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 from nodeagent.steps.records.backup_records import FormerNode
 
 OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name

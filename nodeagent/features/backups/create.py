@@ -14,8 +14,8 @@ from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import ABSENT, JsonObject, Member, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_store import SwarmStore
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import Secrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import Secrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import acl
 from nodeagent.steps.records.backup_records import FormerNode, StoredBackup
@@ -35,7 +35,7 @@ def load_node_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
     """Return this node's secrets; None in a cluster without security."""
     if not spec.is_secured:
         return None
-    return secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
+    return cluster_secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
 
 
 def take(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) -> StoredBackup:
@@ -85,7 +85,7 @@ def _collect_contents(
         store, listed = read_swarm(host, tools, mode.data_root(host) / "swarm")
         manifest = replace(manifest, swarm_index=store.index, swarm_term=store.term)
     spec_text = host.files.read(paths.SPEC) or ""
-    secrets_text = secrets.dump(node_secrets).reveal() if node_secrets else ""
+    secrets_text = cluster_secrets.dump(node_secrets).reveal() if node_secrets else ""
     return Backup(manifest, spec_text, secrets_text, snapshot, store, listed)
 
 

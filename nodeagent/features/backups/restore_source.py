@@ -18,8 +18,8 @@ from nodeagent.features.backups.contents import Backup
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.protocols import Files, Host, Pki
 from nodeagent.machine.versions import version_numbers
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.swarm import mode
 
@@ -41,7 +41,7 @@ def open_local_file(
     """Open a backup with the owner's keys; raises RefusedError, and HostError."""
     keys = None
     if secrets_file is not None and files.exists(secrets_file):
-        loaded = secrets.load(secrets_file, "server", files, pki)
+        loaded = cluster_secrets.load(secrets_file, "server", files, pki)
         assert isinstance(loaded, ServerSecrets)
         keys = loaded
     backup = contents.read(tools, path, contents.encryption_key(keys, pki))
@@ -94,7 +94,7 @@ def _newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerS
     """Return the secrets in a backup if they were rotated after `keys`; else None."""
     if keys is None:
         return None
-    saved = secrets.parse(backup.secrets, "the backup's secrets.json", "server", pki)
+    saved = cluster_secrets.parse(backup.secrets, "the backup's secrets.json", "server", pki)
     assert isinstance(saved, ServerSecrets)
     return saved if saved.serial > keys.serial else None
 

@@ -20,12 +20,12 @@ from nodeagent.features.disk import image_origins, image_ref_hashes, in_use_quer
 from nodeagent.features.disk.image_origins import ImageOrigins
 from nodeagent.features.disk.image_ref_hashes import RefHashes
 from nodeagent.features.disk.in_use_query import InUseQuery
-from nodeagent.features.drain import workloads
+from nodeagent.features.drain import service_with_tasks
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.node import data_disks
+from nodeagent.steps.node import check_data_mounts
 from nodeagent.steps.records.kv_keys import KvKeys
 
 QUERY_INTERVAL_S = 300.0  # for images that services needed: each query wakes all servers
@@ -81,8 +81,8 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
     keys = KvKeys(spec.key_prefix)
     node = host.network.hostname()
     own_key = in_use_query.query_key(keys, node)
-    containerd_root = data_disks.parse_containerd_root(
-        host.files.read(data_disks.CONTAINERD_CONFIG)
+    containerd_root = check_data_mounts.parse_containerd_root(
+        host.files.read(check_data_mounts.CONTAINERD_CONFIG)
     )
     origins = ImageOrigins.parse(host.files.read(image_origins.FILE))
     state = ImageGcState(
@@ -99,7 +99,7 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
     if state.open_queries or _images_to_query(spec, state):
         # This comes last, so that the list has every service that has pulled one of these images.
         services = host.engine.swarm_services()
-        with_records = workloads.collect(services, (), keys, host.consul.get(keys.moves))
+        with_records = service_with_tasks.collect(services, (), keys, host.consul.get(keys.moves))
         state = replace(state, in_use=image_ref_hashes.hash_service_images(with_records))
     return state
 

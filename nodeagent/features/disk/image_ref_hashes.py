@@ -11,8 +11,8 @@ import hashlib
 import re
 from collections.abc import Iterable
 
-from nodeagent.features.drain.workloads import Workload
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.features.drain.service_with_tasks import Workload
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.engine_images import StoredImage
 
 RefHashes = frozenset[str]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_services import SwarmService
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from nodeagent.converge.changes import Change
 from nodeagent.features.drain import legacy_move_label, service_updates
 from nodeagent.features.drain.move_records import PORTS
-from nodeagent.features.drain.workloads import Workload
+from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_services import SwarmTask, endpoint_settings

@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from nodeagent.converge.changes import Change
-from nodeagent.converge.swarm_changes import SetSwarmNode
+from nodeagent.converge.service_and_node_updates import SetSwarmNode
 from nodeagent.features.drain import legacy_moves
-from nodeagent.features.drain.workloads import Workload
+from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.durations import format_duration
 from nodeagent.machine.model import SwarmNode
 from nodeagent.steps.records import drain_records

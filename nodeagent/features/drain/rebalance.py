@@ -17,7 +17,7 @@ from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.plan import Plan, change, done
 from nodeagent.features.drain import node_drain, service_updates
 from nodeagent.features.drain.move_records import BALANCE
-from nodeagent.features.drain.workloads import Workload
+from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine import records
 from nodeagent.machine.model import Entry, SwarmNode
 from nodeagent.steps.records.kv_keys import KvKeys

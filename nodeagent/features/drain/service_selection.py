@@ -8,7 +8,7 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import DeleteKeys
 from nodeagent.features.drain import legacy_moves, move_records, service_updates
 from nodeagent.features.drain.node_drain import NO_SUITABLE_NODE, Drain
-from nodeagent.features.drain.workloads import Workload
+from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import Entries
 from nodeagent.steps.records.drain_records import MOVE_TIMEOUT_S
 from nodeagent.steps.records.kv_keys import KvKeys

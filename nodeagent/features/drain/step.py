@@ -23,10 +23,10 @@ from nodeagent.features.drain import (
     node_drain,
     rebalance,
     service_selection,
-    workloads,
+    service_with_tasks,
 )
 from nodeagent.features.drain.move_records import MoveRecord
-from nodeagent.features.drain.workloads import Workload
+from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmService
@@ -78,7 +78,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     return replace(
         state,
         cluster=cluster,
-        workloads=workloads.collect(services, tasks, keys, cluster.entries),
+        workloads=service_with_tasks.collect(services, tasks, keys, cluster.entries),
         are_tasks_listed=are_tasks_listed,
         attached_nodes=host.engine.swarm_attached_nodes() if is_cordoned else frozenset(),
         now=now,

@@ -23,7 +23,7 @@ from nodeagent.machine.model import (
     RESERVED_SERVICE_NAMES,
     JsonObject,
 )
-from nodeagent.machine.published_containers import SETTING_PREFIX, PublishedPort, RunningContainer
+from nodeagent.machine.parse_container_ports import SETTING_PREFIX, PublishedPort, RunningContainer
 
 # The interval of the TCP check on a port. That a container has stopped is noticed without it,
 # unless no agent runs here.
@@ -54,7 +54,7 @@ class PublishedService:
     # Whether its checks should pass, as far as the Engine knows. False if it has a check of its
     # own, whose result only Consul knows.
     is_healthy: bool
-    is_ingress: bool = False  # published by the routing mesh: see ingress_services.py
+    is_ingress: bool = False  # published by the routing mesh: see publish_ingress_list.py
 
     @property
     def name(self) -> str:

@@ -15,12 +15,12 @@ from functools import partial
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
-from nodeagent.features.services import ingress_services
+from nodeagent.features.services import publish_ingress_list
 from nodeagent.features.services.container_services import PublishedService, derive_services
 from nodeagent.machine import background_thread
 from nodeagent.machine.model import ABSENT, RegisteredContainer
+from nodeagent.machine.parse_container_ports import Containers, RunningContainer
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.published_containers import Containers, RunningContainer
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul.node_registration import node_token_digest
 from nodeagent.steps.node import identity
@@ -165,7 +165,7 @@ class Registrar:
                 address="" if spec.services == "off" else address,
                 token_digest=node_token_digest(self.host.files),
                 registered=dict(registered),
-                ingress=ingress_services.parse(entry.value),
+                ingress=publish_ingress_list.parse(entry.value),
                 expires=now + RESYNC_S,
             )
         return self._view

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from nodeagent import __version__, paths
 from nodeagent.converge.changes import fetch_from_servers
-from nodeagent.converge.consul_changes import PullArchive
+from nodeagent.converge.consul_binary_changes import PullArchive
 from nodeagent.errors import HostError
 from nodeagent.features.updates import package_selection
 from nodeagent.features.updates.package_selection import DuePackages

@@ -26,7 +26,7 @@ from nodeagent.features.updates.rolling_update import RollingUpdateState
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.node import service_prerequisites
+from nodeagent.steps.node import ensure_unit_and_image
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.update_records import (
     NEVER_RUN,
@@ -105,8 +105,8 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     if spec.updates.window is None:
         return UpdatesState(node, exclusion_files, has_job_state)
     keys = KvKeys(spec.key_prefix)
-    unit, journal = service_prerequisites.observe_unit(paths.UPDATE_UNIT, host)
-    engine, engine_journal = service_prerequisites.observe_unit(paths.ENGINE_UNIT, host)
+    unit, journal = ensure_unit_and_image.observe_unit(paths.UPDATE_UNIT, host)
+    engine, engine_journal = ensure_unit_and_image.observe_unit(paths.ENGINE_UNIT, host)
     slot_entry = host.consul.get(keys.update_slot).get(keys.update_slot, ABSENT)
     return UpdatesState(
         node=node,

@@ -14,7 +14,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters import classic_gossip
+from nodeagent.machine.adapters import classic_gossip_merge
 from nodeagent.machine.model import ManagerInfo
 
 TIMEOUT_S = 5
@@ -44,7 +44,7 @@ class SwarmManager:
             raise HostError("ask", f"the Swarm manager {manager}", error) from error
 
     def merge_gossip(self, some: str, other: str) -> None:
-        classic_gossip.merge_gossip(some, other)
+        classic_gossip_merge.merge_gossip(some, other)
 
     def _get_info(self, manager: str) -> Any:
         """Return `GET /info` of the manager at this `ip:port`.

@@ -3,7 +3,7 @@
 `LocalConsul` implements the protocol `ConsulAgent` (machine/consul_protocol.py), which documents
 its methods. Every request goes through `_call`, which chooses the token, sets the timeout, and
 converts errors to HostError. consul_sdk.py sets up the library, consul_services.py converts
-services, and machine/consul_api.py parses the responses that `diagnose` reads, too.
+services, and machine/consul_responses.py parses the responses that `diagnose` reads, too.
 
 tests/contract/test_consul.py runs the same tests on a real Consul and on the fake.
 """
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.errors import AccessDenied, HostError, NoAnswer, Secret
-from nodeagent.machine import consul_api, json_text
+from nodeagent.machine import consul_responses, json_text
 from nodeagent.machine.adapters.consul_services import (
     nodes_with_service,
     parse_service,
@@ -169,7 +169,7 @@ class LocalConsul:
 
     def members(self) -> tuple[Member, ...]:
         with self._call("list the members of", "recovery") as client:
-            return consul_api.parse_members(client.agent.members())
+            return consul_responses.parse_members(client.agent.members())
 
     def join(self, address: str) -> None:
         with self._call(f"join {address} to", "recovery") as client:
@@ -295,8 +295,8 @@ class LocalConsul:
         heard from a leader since its start. That holds for stale reads, too.
         """
         with self._call("ask for the raft of", "recovery") as client:
-            stats = consul_api.raft_stats(client.agent.self())
-        servers = sorted(consul_api.raft_servers(stats))
+            stats = consul_responses.raft_stats(client.agent.self())
+        servers = sorted(consul_responses.raft_servers(stats))
         voters = [server for server in servers if server.is_voter]
         return Raft(
             term=int(stats.get("last_log_term", 0)),
@@ -322,7 +322,7 @@ class LocalConsul:
                 pass
             self.join(address)
         except HostError as error:
-            if consul_api.WRONG_GOSSIP_KEY in error.cause:
+            if consul_responses.WRONG_GOSSIP_KEY in error.cause:
                 return error.cause
         except OSError:
             pass  # the caller learns from gossip that the node is down

@@ -30,7 +30,7 @@ from consul.callback import CB
 from nodeagent.machine import json_text
 from nodeagent.machine.adapters.http_errors import ApiError, NotConsulError
 from nodeagent.machine.adapters.http_session import DirectSession
-from nodeagent.machine.consul_api import is_consul_page
+from nodeagent.machine.consul_responses import is_consul_page
 
 _MAX_PAGE_BYTES = 1 << 16  # Consul's root page is one line
 

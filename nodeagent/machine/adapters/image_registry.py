@@ -1,4 +1,4 @@
-"""A client for one image in a registry, which `image_archives.py` uses.
+"""A client for one image in a registry, which `image_pull_extract.py` uses.
 
 The API is that of https://github.com/opencontainers/distribution-spec, with the tokens of
 https://distribution.github.io/distribution/spec/auth/token/.

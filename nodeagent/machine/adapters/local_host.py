@@ -14,15 +14,15 @@ from nodeagent.machine.adapters.classic_manager import SwarmManager
 from nodeagent.machine.adapters.clock import SystemClock
 from nodeagent.machine.adapters.consul import LocalConsul
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.adapters.downloads import Downloads, ImageFiles
+from nodeagent.machine.adapters.download_in_helper import Downloads, ImageFiles
 from nodeagent.machine.adapters.engine import DockerDaemon
 from nodeagent.machine.adapters.engine_images import DockerImages
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.adapters.helper_process import OutOfProcess
 from nodeagent.machine.adapters.metadata import MetadataService
 from nodeagent.machine.adapters.network import LocalNetwork
-from nodeagent.machine.adapters.prefetch import PKI_PROCESS
 from nodeagent.machine.adapters.resolver import DnsResolver
+from nodeagent.machine.adapters.startup_warmup import PKI_PROCESS
 from nodeagent.machine.adapters.systemd import SystemdManager
 from nodeagent.machine.protocols import Host
 

@@ -89,10 +89,10 @@ class LocalNetwork:
         return True
 
     def knock_ports(self, keys: Sequence[Secret], addresses: Sequence[str]) -> None:
-        from nodeagent.machine.adapters import port_knock
+        from nodeagent.machine.adapters import firewall_knock
 
         for key in keys:
-            port_knock.send(key.reveal(), addresses, paths.FILES_PORT)
+            firewall_knock.send(key.reveal(), addresses, paths.FILES_PORT)
 
     def uplinks(self) -> tuple[str, ...]:
         """Find the default routes in the main table: Iface Destination Gateway … Mask …."""

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from nodeagent import paths
 from nodeagent.errors import RefusedError
-from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.dockerd_cli import major_minor
 from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 from nodeagent.operations.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.preflight import MIN_PYTHON

@@ -10,7 +10,7 @@ from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.adapters.engine_responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject, SwarmNode, short_hostname
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 
 # Runs on the machine as `python3 -`, and needs nothing but Python.
 INSPECT_SCRIPT = r"""

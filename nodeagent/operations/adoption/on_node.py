@@ -16,7 +16,7 @@ from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.node import node_spec
+from nodeagent.steps.node import resolve_spec
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.records import drain_records
 from nodeagent.steps.records.kv_keys import KvKeys
@@ -42,7 +42,7 @@ def adoption_record(spec: Spec, host: Host) -> Adoption:
         return existing
     if host.files.exists(paths.SWARM_MODE):
         raise RefusedError("this machine is a node already, and its Swarm is the cluster's")
-    address = node_address(node_spec.with_address(spec, host), host)
+    address = node_address(resolve_spec.with_address(spec, host), host)
     offset = (spec.consul.port_offset or 0) - paths.CONSUL_OFFSET
     ports = {"127.0.0.1": paths.CONSUL_HTTP_PORT, address: paths.CONSUL_GOSSIP_PORT}
     endpoints = [f"{ip}:{port + offset}" for ip, port in ports.items()]

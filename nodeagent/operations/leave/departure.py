@@ -28,7 +28,7 @@ from nodeagent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.converge.plan import Plan, block, change, wait
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.leave.departure_state import DepartureState
 from nodeagent.spec.spec import NodeSpec

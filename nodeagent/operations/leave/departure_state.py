@@ -22,7 +22,7 @@ from nodeagent.errors import HostError, SpecError
 from nodeagent.features.drain.drain_client import DrainClient
 from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.secrets import ServerSecrets, load
+from nodeagent.spec.cluster_secrets import ServerSecrets, load
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port, membership
 from nodeagent.steps.consul import consul_config

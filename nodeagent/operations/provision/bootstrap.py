@@ -30,7 +30,7 @@ from nodeagent.errors import (
     UsageError,
 )
 from nodeagent.features.backups.restore_source import RestoreSource
-from nodeagent.features.ports import step as ports
+from nodeagent.features.ports import firewall
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, Files, Pki, RemoteShell, Web
 from nodeagent.operations.provision import (
@@ -43,9 +43,9 @@ from nodeagent.operations.provision import (
     preflight,
 )
 from nodeagent.operations.provision.cloud_config import StagedFile
-from nodeagent.operations.provision.cluster_yaml import ClusterYaml
 from nodeagent.operations.provision.machine_addresses import check_owners_address, with_own_address
 from nodeagent.operations.provision.machine_list import FactsByName, MachineFacts, Target
+from nodeagent.operations.provision.read_cluster_yaml import ClusterYaml
 from nodeagent.spec import spec
 from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 
@@ -186,7 +186,7 @@ class Bootstrap:
             file = request.directory / f"{role}.yaml"
             user_data[file] = self._fetch_user_data(request.servers[0], role)
         cluster_files.replace_user_data(user_data, self.files)
-        self.say(f"ports: {ports.describe_access(self._spec_in_user_data(file).ports)}")
+        self.say(f"ports: {firewall.describe_access(self._spec_in_user_data(file).ports)}")
         return list(user_data)
 
     def _spec_in_user_data(self, user_data: Path) -> Spec:

@@ -21,8 +21,8 @@ import yaml
 from nodeagent import paths
 from nodeagent.errors import Secret, UsageError
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec import secrets, spec, yaml_nodes
-from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec import cluster_secrets, spec, yaml_nodes
+from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
@@ -45,7 +45,7 @@ exec python3 {STAGING_DIRECTORY}/bootstrap.py {STAGING_DIRECTORY}/bootstrap.json
 """
 # Inserted before the script's last line if the servers' ports are closed. It exits with the script.
 KNOCK_SCRIPT = """\
-python3 {stage}/port_knock.py $$ {port} {servers} >/dev/null 2>&1 <<END &
+python3 {stage}/firewall_knock.py $$ {port} {servers} >/dev/null 2>&1 <<END &
 {key}
 END
 """
@@ -71,9 +71,9 @@ def secrets_text(
 ) -> Secret:
     """Return the text of secrets.json for this role; only servers get the cluster key."""
     if role == "server":
-        return secrets.dump(server_secrets)
-    worker_secrets = secrets.for_workers(server_secrets, cluster, pki, now)
-    return secrets.dump(worker_secrets)
+        return cluster_secrets.dump(server_secrets)
+    worker_secrets = cluster_secrets.for_workers(server_secrets, cluster, pki, now)
+    return cluster_secrets.dump(worker_secrets)
 
 
 @dataclass(frozen=True)
@@ -126,8 +126,8 @@ def staged_files(
         servers = [f"{name}:{paths.FILES_PORT}" for name in spec.server_names(cluster.join)]
         config["servers"] = " ".join(servers)
         if cluster.ports.is_cluster_closed and secrets_json is not None:
-            knock_file = resources.files("nodeagent") / "machine/adapters/port_knock.py"
-            staged.append(_staged_file("port_knock.py", knock_file.read_text("utf-8")))
+            knock_file = resources.files("nodeagent") / "machine/adapters/firewall_knock.py"
+            staged.append(_staged_file("firewall_knock.py", knock_file.read_text("utf-8")))
             script = StagedFile(script.path, 0o700, _knocking_script(cluster, role, secrets_json))
     bootstrap_file = resources.files("nodeagent") / "data/cloud-init/bootstrap.py"
     bootstrap_py = bootstrap_file.read_text("utf-8")
@@ -145,12 +145,12 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     from nodeagent.machine.adapters.pki import LocalPki
 
     pki = LocalPki()
-    node_secrets = secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
+    node_secrets = cluster_secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
     knock = KNOCK_SCRIPT.format(
         stage=STAGING_DIRECTORY,
         port=paths.FILES_PORT,
         servers=" ".join(spec.server_names(cluster.join)),
-        key=secrets.derive_keys(node_secrets, pki).gossip[0].reveal(),
+        key=cluster_secrets.derive_keys(node_secrets, pki).gossip[0].reveal(),
     )
     return SCRIPT.replace("exec python3", f"{knock}exec python3")
 

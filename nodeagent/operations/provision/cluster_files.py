@@ -16,8 +16,8 @@ import yaml
 from nodeagent.errors import HostError, RefusedError, SpecError
 from nodeagent.machine.protocols import Clock, Files, Pki
 from nodeagent.operations.provision import cloud_config
-from nodeagent.spec import secrets, spec
-from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import Cluster, Role, Spec
 
 SECRETS_FILE_NAME = "secrets.json"
@@ -29,10 +29,10 @@ def load_or_create_keys(file: Path, files: Files, pki: Pki, clock: Clock) -> Ser
     Raises SpecError if the file is accessible to other users, or invalid.
     """
     if not files.exists(file):
-        new_secrets = secrets.new(pki, clock.now())
-        text = secrets.dump(new_secrets)
+        new_secrets = cluster_secrets.new(pki, clock.now())
+        text = cluster_secrets.dump(new_secrets)
         files.write(file, text.reveal(), 0o600)
-    server_secrets = secrets.load(file, "server", files, pki)
+    server_secrets = cluster_secrets.load(file, "server", files, pki)
     assert isinstance(server_secrets, ServerSecrets)
     return server_secrets
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.errors import RefusedError
-from nodeagent.features.ports import step as ports
-from nodeagent.features.ports.cluster_ports import IPV4
+from nodeagent.features.ports import firewall
+from nodeagent.features.ports.cluster_firewall import IPV4
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.operations.provision.machine_list import FactsByName, MachineFacts, Target
 from nodeagent.spec.address import is_public
@@ -100,7 +100,7 @@ def report(
         if reached:
             yield f"ports: {reached} can still be reached from here on port {PROBED_PORT}"
         else:
-            yield f"ports: {ports.CLOSED_MESSAGE}"
+            yield f"ports: {firewall.CLOSED_MESSAGE}"
     addresses = [*cluster.join, *new_addresses]
     if any(map(is_public, filter(IPV4.fullmatch, addresses))):
         consul = "" if cluster.is_secured else "Consul's traffic, "

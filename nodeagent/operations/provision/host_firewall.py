@@ -20,11 +20,11 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import Change, WriteFile
 from nodeagent.errors import HostError, SpecError
-from nodeagent.features.ports import cluster_ports
+from nodeagent.features.ports import cluster_firewall
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import Interfaces, node_address, private_range, subnet_containing
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.node import dns, node_spec
+from nodeagent.steps.node import dns, resolve_spec
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ def changes_to_open(node: Spec, host: Host) -> list[Change]:
     if allows_gossip and not host.files.exists(ADDED_RULES):
         return []
     try:
-        resolved_spec = node_spec.with_address(node, host)
+        resolved_spec = resolve_spec.with_address(node, host)
         interfaces = host.network.interfaces()
         address = node_address(resolved_spec, host)
     except (HostError, SpecError):
@@ -93,7 +93,7 @@ def _cluster_networks(node: Spec, address: str, interfaces: Interfaces) -> list[
     range.
     """
     subnet = subnet_containing(address, interfaces)
-    servers = [IPv4Network(entry) for entry in node.join if cluster_ports.IPV4.fullmatch(entry)]
+    servers = [IPv4Network(entry) for entry in node.join if cluster_firewall.IPV4.fullmatch(entry)]
     own_networks = [subnet]
     with contextlib.suppress(ValueError):  # it names no network
         own_networks.append(IPv4Network(node.address, strict=False))
@@ -116,7 +116,7 @@ def _ufw_rules(node: Spec, networks: list[IPv4Network]) -> list[str]:
             f"allow proto esp from {network}",  # overlay networks with --opt encrypted
         ]
     if node.ports.is_cluster_closed:  # a later node can be anywhere; nftables admits only nodes
-        for protocol, ports in cluster_ports.closed_ports(node).items():
+        for protocol, ports in cluster_firewall.closed_ports(node).items():
             listed = ",".join(map(str, ports))
             rules.append(f"allow proto {protocol} from 0.0.0.0/0 to any port {listed}")
         rules.append("allow proto esp from 0.0.0.0/0")

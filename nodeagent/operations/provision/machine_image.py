@@ -23,7 +23,7 @@ from nodeagent.converge.plan import AnyStep, Plan, Step, done
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.operations import reset
+from nodeagent.operations import uninstall
 from nodeagent.operations.provision import baked_settings
 from nodeagent.operations.provision.cloud_config import STAGING_DIRECTORY
 from nodeagent.spec.spec import Cluster, NodeSpec, Spec
@@ -33,7 +33,7 @@ from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_state import ConsulState
 from nodeagent.steps.engine import network_db
 from nodeagent.steps.engine import step as engine
-from nodeagent.steps.node import identity, kernel
+from nodeagent.steps.node import identity, kernel_memory_accounting
 from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
@@ -121,7 +121,7 @@ def _diff_classic_swarm_image(spec: NodeSpec, state: membership.MembershipState)
 
 # A node's steps, as far as they can run without a cluster.
 _BAKE_STEPS = (
-    replace(kernel.STEP, requires=()),
+    replace(kernel_memory_accounting.STEP, requires=()),
     Step("consul", requires=(), observe=consul.observe, diff=_diff_consul_program),
     replace(engine.STEP, requires=()),
 )
@@ -321,7 +321,7 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
             apply(stop, host)
         if name == paths.AGENT_UNIT and host.files.names(paths.SYSTEM_CONTAINERS):
             # While the Engines still run: the processes of our containers outlive them.
-            for change in reset.engine_cleanup_changes(host):
+            for change in uninstall.engine_cleanup_changes(host):
                 apply(change, host)
     # Otherwise journald would recreate its files.
     apply(RunBestEffort("journalctl --relinquish-var"), host)
@@ -333,7 +333,7 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
 
 def _refuse_losses(host: Host) -> None:
     """Raise RefusedError when something would be lost that somebody may need."""
-    losses = [*reset.losses(host)]
+    losses = [*uninstall.losses(host)]
     if not host.files.exists(paths.IDENTITY):  # else `nodeagent leave` leaves the Swarm, too
         swarm_state = mode.data_root(host) / mode.SWARM_STATE
         if host.files.exists(swarm_state):

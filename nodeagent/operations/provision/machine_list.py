@@ -11,7 +11,7 @@ from typing import get_args
 from nodeagent.errors import HostError, UsageError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, short_hostname
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.spec import Role
 from nodeagent.steps.node.identity import NODE_NAME_PATTERN

@@ -29,7 +29,7 @@ from nodeagent.converge.pause import between_rounds
 from nodeagent.converge.plan import Plan, block, change, done, wait
 from nodeagent.errors import HostError, RefusedError
 from nodeagent.machine import polling
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import Raft, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.recover.recovery_changes import (
@@ -45,7 +45,7 @@ from nodeagent.operations.recover.recovery_state import UNKNOWN_SWARM_STATE, Rec
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul import step as consul
-from nodeagent.steps.swarm.orphaned_workers import NEW_TOKEN_COMMAND
+from nodeagent.steps.swarm.lost_worker_tokens import NEW_TOKEN_COMMAND
 
 Say = Callable[[str], None]  # shows a line to the operator
 

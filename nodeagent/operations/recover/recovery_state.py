@@ -26,7 +26,7 @@ from nodeagent.machine.model import (
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul import voter_names
+from nodeagent.steps.consul import saved_voter_names
 from nodeagent.steps.consul.consul_config import CONTAINER
 from nodeagent.steps.records import kv_keys, swarm_record
 from nodeagent.steps.swarm import mode
@@ -146,7 +146,7 @@ def _database_error(spec: NodeSpec, host: Host) -> str:
 def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:
     """Add the servers' names, who is alive in gossip, and which of the other servers answer."""
     members = host.consul.members()
-    raft = voter_names.with_peer_names(raft, members, host.files)
+    raft = saved_voter_names.with_peer_names(raft, members, host.files)
     own_ids = [member.node_id for member in members if member.address == state.address]
     own_addresses = [peer.address for peer in raft.peers if peer.id in own_ids]
     if own_addresses and own_addresses[0] != state.address:

@@ -32,7 +32,7 @@ from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import Secret
 from nodeagent.machine.model import ABSENT, Entries, Member, Token
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.secrets import (
+from nodeagent.spec.cluster_secrets import (
     EngineAuthority,
     ServerSecrets,
     engine_authorities,
@@ -41,8 +41,8 @@ from nodeagent.spec.secrets import (
     pem_blocks,
     unseal,
 )
+from nodeagent.spec.credential_requests import EngineRequest, request_id
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.worker_requests import EngineRequest, request_id
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.classic.engine_port import PortIdentity, SignedCertificate
 from nodeagent.steps.consul import acl

@@ -33,12 +33,12 @@ from nodeagent.converge.changes import (
 from nodeagent.converge.cluster_changes import IssueCertificate
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine.dockerd_flags import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Certificate, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options
 from nodeagent.spec.address import node_address
-from nodeagent.spec.secrets import (
+from nodeagent.spec.cluster_secrets import (
     ENGINE_CERTIFICATE_LIFETIME_S,
     EngineAuthority,
     ServerSecrets,

@@ -27,7 +27,7 @@ from nodeagent.converge.changes import (
     StartUnit,
     WriteFile,
 )
-from nodeagent.converge.classic_changes import IntroduceEngine
+from nodeagent.converge.classic_gossip_changes import IntroduceEngine
 from nodeagent.converge.cluster_changes import ReleaseLock
 from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.converge.plan import Plan, block, change, done, wait
@@ -40,7 +40,7 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.engine.engine_state import PendingAction, awaits_restart
-from nodeagent.steps.node import dns, service_prerequisites
+from nodeagent.steps.node import dns, ensure_unit_and_image
 
 # Names of the containers.
 JOIN_CONTAINER = "swarm-join"
@@ -292,7 +292,7 @@ def ensure_containers(
     if not state.system_engine_answers:
         return wait("the System Engine to answer on its socket")
     if not state.has_image:
-        get_image = service_prerequisites.load_or_fetch_image(
+        get_image = ensure_unit_and_image.load_or_fetch_image(
             spec.swarm, has_archive=state.has_archive
         )
         return change(get_image)

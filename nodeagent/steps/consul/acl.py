@@ -47,14 +47,14 @@ from nodeagent.machine.model import (
     Token,
 )
 from nodeagent.machine.protocols import Host, Pki
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import NodeTokens, ServerSecrets, WorkerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
+from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from nodeagent.steps.classic import engine_port, membership
-from nodeagent.steps.consul import token_requests
+from nodeagent.steps.consul import select_token_requests
 from nodeagent.steps.consul.secret_files import LoadedSecrets, TokensFile, read_node_secrets
-from nodeagent.steps.consul.token_requests import ReceivedTokenRequest
+from nodeagent.steps.consul.select_token_requests import ReceivedTokenRequest
 from nodeagent.steps.records.kv_keys import KvKeys
 
 ANONYMOUS_ACCESSOR = "00000000-0000-0000-0000-000000000002"  # applies to requests without a token
@@ -189,9 +189,9 @@ def shared_tokens(spec: NodeSpec, server_secrets: ServerSecrets, pki: Pki) -> tu
         policy_by_kind = {"enrolment": f"{NAME_PREFIX}-{spec.cluster}-enrolment"}
         if seed != seeds[0] and server_secrets.phase == "spread":
             policy_by_kind["server"] = MANAGEMENT_POLICY
-        generation = secrets.token_generation(pki, seed)
+        generation = cluster_secrets.token_generation(pki, seed)
         for kind, policy in policy_by_kind.items():
-            secret = secrets.derive_token(pki, seed, f"{kind} token")
+            secret = cluster_secrets.derive_token(pki, seed, f"{kind} token")
             tokens.append(_build_token(spec, f"{NAME_PREFIX} {generation} {kind}", policy, secret))
     return tuple(tokens)
 
@@ -261,7 +261,7 @@ def stale_tokens(
 ) -> Iterator[Token]:
     """Yield the shared and workers' tokens of generations that are no longer accepted."""
     seeds = server_secrets.seeds("tokens")
-    generations = {secrets.token_generation(pki, seed) for seed in seeds}
+    generations = {cluster_secrets.token_generation(pki, seed) for seed in seeds}
     # The token that Consul created itself is outdated if our current server token exists, too.
     was_replaced = False
     if len(generations) == 1:
@@ -303,7 +303,7 @@ class AccessState:
     # Read on a server alone:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
-    requests: token_requests.OpenTokenRequests = token_requests.OpenTokenRequests()
+    requests: select_token_requests.OpenTokenRequests = select_token_requests.OpenTokenRequests()
 
 
 @dataclass(frozen=True)
@@ -326,7 +326,7 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
         tokens = host.consul.tokens()
     readable = KvKeys(spec.key_prefix).readable(node, is_server=spec.is_server)
     entries = host.consul.get(*readable)
-    node_token = secrets.own_token(loaded.keys, own_tokens, node)
+    node_token = cluster_secrets.own_token(loaded.keys, own_tokens, node)
     was_rotated = loaded.secrets.serial > 0
     state = AccessState(
         node,
@@ -341,16 +341,16 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
     if key in entries:
         text = entries[key].value
         try:
-            published = secrets.parse(text, f"Consul's {key}", spec.role, host.pki)
+            published = cluster_secrets.parse(text, f"Consul's {key}", spec.role, host.pki)
         except SpecError as error:
             return replace(state, problem=error.message)
         if published.serial > loaded.secrets.serial:
-            return replace(state, newer_secrets=secrets.dump(published))
+            return replace(state, newer_secrets=cluster_secrets.dump(published))
 
     if not isinstance(loaded.secrets, ServerSecrets):
         return state
     members = host.consul.members()
-    requests = token_requests.observe(spec, host, loaded.secrets, entries, members)
+    requests = select_token_requests.observe(spec, host, loaded.secrets, entries, members)
     return replace(state, members=members, tokens=tokens, requests=requests)
 
 
@@ -505,7 +505,7 @@ def _answer_requests(spec: NodeSpec, state: AccessState, keys: KvKeys) -> Iterat
                 token_accessor,
                 policies=(policy.name, *_containers_policy_names(spec)),
                 description=description,
-                secret=secrets.node_token(request.unsealed_secret, node),
+                secret=cluster_secrets.node_token(request.unsealed_secret, node),
             )
             yield PutPolicy(policy)
             yield PutToken(token)

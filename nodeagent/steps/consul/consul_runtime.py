@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from nodeagent import paths
 from nodeagent.converge.changes import WriteFile
-from nodeagent.converge.consul_changes import needs_its_image
+from nodeagent.converge.consul_binary_changes import needs_its_image
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.steps.swarm import mode

@@ -22,7 +22,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
 from nodeagent.spec.value_types import AUTO_JOIN
 from nodeagent.steps.node.dns import RESOLV_CONF
-from nodeagent.steps.node.resolv_conf import parse_nameservers
+from nodeagent.steps.node.parse_resolv_conf import parse_nameservers
 
 # For these clouds, auto-join gets the credentials, the region or the project from the metadata
 # service (hashicorp/go-discover, the folders below `provider`).

@@ -36,9 +36,9 @@ from nodeagent.errors import HostError
 from nodeagent.machine.model import ABSENT, Member, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
-from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec, server_names
-from nodeagent.steps.consul import acl, secret_files, voter_names, wait_for_restore
+from nodeagent.steps.consul import acl, saved_voter_names, secret_files, wait_for_restore
 from nodeagent.steps.consul.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
 from nodeagent.steps.records import kv_keys
 
@@ -183,12 +183,12 @@ def _new_voter_names(host: Host, state: QuorumState) -> str | None:
     Consul is queried for its voters only while the live servers differ from the recorded ones.
     """
     record = host.files.read(paths.VOTER_NAMES)
-    recorded = voter_names.parse(record)
+    recorded = saved_voter_names.parse(record)
     living = {server.node_id: server.name for server in state.live_servers}
     if recorded == living:
         return None
     voters = host.consul.voters()
-    new_names = voter_names.dump(recorded, voters)
+    new_names = saved_voter_names.dump(recorded, voters)
     return None if record == new_names else new_names
 
 

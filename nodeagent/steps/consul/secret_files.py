@@ -28,8 +28,14 @@ from nodeagent.errors import HostError, Problem, Secret, SpecError
 from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Certificate
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import DerivedKeys, NodeTokens, Secrets, ServerSecrets, WorkerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import (
+    DerivedKeys,
+    NodeTokens,
+    Secrets,
+    ServerSecrets,
+    WorkerSecrets,
+)
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul.consul_state import read_if_private
@@ -147,7 +153,7 @@ def read_node_secrets(spec: NodeSpec, host: Host) -> tuple[LoadedSecrets, NodeTo
 def _load_secrets(spec: NodeSpec, host: Host) -> LoadedSecrets:
     """Load secrets.json; raises SpecError if it is missing, accessible to others, or invalid."""
     pki = host.pki
-    node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, pki)
+    node_secrets = cluster_secrets.load(paths.SECRETS, spec.role, host.files, pki)
     authorities = []
     for pem in node_secrets.authorities:
         certificates = pki.certificates(pem)
@@ -155,10 +161,10 @@ def _load_secrets(spec: NodeSpec, host: Host) -> LoadedSecrets:
     generations = []
     if isinstance(node_secrets, ServerSecrets):
         for seed in node_secrets.seeds("tokens"):
-            generations.append(secrets.token_generation(pki, seed))
+            generations.append(cluster_secrets.token_generation(pki, seed))
     return LoadedSecrets(
         node_secrets,
-        keys=secrets.derive_keys(node_secrets, pki),
+        keys=cluster_secrets.derive_keys(node_secrets, pki),
         authorities=tuple(authorities),
         generations=tuple(generations),
     )
@@ -318,7 +324,7 @@ def _key_changes(
 ) -> list[WriteSecret]:
     """Return the writes of Consul's gossip key and tokens, and of this program's `TokensFile`."""
     keys = loaded.keys
-    node_token = secrets.own_token(keys, own_tokens, state.hostname)
+    node_token = cluster_secrets.own_token(keys, own_tokens, state.hostname)
     # Consul 1.11 renamed agent_master and master, and still takes these names.
     acl_tokens = {"agent_master": own_tokens.recovery.reveal()}
     if node_token:

@@ -36,7 +36,7 @@ from nodeagent.converge.changes import (
     WriteFile,
 )
 from nodeagent.converge.cluster_changes import ReloadConsul
-from nodeagent.converge.consul_changes import (
+from nodeagent.converge.consul_binary_changes import (
     ExtractConsulBinary,
     LeaveSystemEngine,
     PullArchive,
@@ -56,7 +56,7 @@ from nodeagent.spec.spec import NodeSpec, server_names
 from nodeagent.steps.consul import consul_config, consul_runtime, consul_versions, metadata_access
 from nodeagent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER_COMMAND, archive_path
 from nodeagent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState, read_if_private
-from nodeagent.steps.node import dns, service_prerequisites
+from nodeagent.steps.node import dns, ensure_unit_and_image
 
 # So many restarts by the System Engine are a crash loop; one may be an accident.
 CRASH_LOOP_RESTARTS = 3
@@ -103,7 +103,7 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
     """Observe what does not depend on Consul's runtime; `_with_runtime_state` adds the rest."""
     in_container = spec.consul.runtime == "container"
     unit_name = paths.SYSTEM_ENGINE_UNIT if in_container else paths.CONSUL_UNIT
-    unit, journal = service_prerequisites.observe_unit(unit_name, host)
+    unit, journal = ensure_unit_and_image.observe_unit(unit_name, host)
     agent: ConsulSelf | None = None
     hang = ""
     try:
@@ -378,7 +378,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     # Only after a stop, with exit code 1; systemd restarts it otherwise.
     if unit.active == "failed":
         unit = dataclasses.replace(unit, active="inactive")
-    start = service_prerequisites.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
+    start = ensure_unit_and_image.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
     return start or _update_downgrade_drop_in(spec, state) or _await_answer_and_reload(spec, state)
 
 
@@ -471,7 +471,7 @@ def _install_binary_from_image(spec: NodeSpec, state: ConsulState) -> Plan | Non
         return change(*_mark_for_restart(state), extract)
     servers = _other_servers(spec, state)
     return change(
-        service_prerequisites.fetch_archive_or_pull(
+        ensure_unit_and_image.fetch_archive_or_pull(
             spec.consul, servers, PullArchive(spec.consul.image)
         )
     )
@@ -484,7 +484,7 @@ def _other_servers(spec: NodeSpec, state: ConsulState) -> tuple[str, ...]:
 
 def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return the next plan towards a System Engine that has Consul's image; None if it has."""
-    start = service_prerequisites.ensure_running(
+    start = ensure_unit_and_image.ensure_running(
         paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays_in_system_engine
     )
     if start:
@@ -493,7 +493,7 @@ def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
         return wait("the System Engine to answer on its socket")
     if state.has_image:
         return None
-    get_image = service_prerequisites.load_or_fetch_image(
+    get_image = ensure_unit_and_image.load_or_fetch_image(
         spec.consul,
         has_archive=state.has_spec_archive,
         servers=_other_servers(spec, state),

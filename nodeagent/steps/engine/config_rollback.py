@@ -33,7 +33,7 @@ from nodeagent.converge.changes import (
     WriteFile,
 )
 from nodeagent.converge.plan import Plan, block, change, done, wait
-from nodeagent.machine import dockerd_flags
+from nodeagent.machine import dockerd_cli
 from nodeagent.machine.model import EngineInfo, SwarmInfo
 from nodeagent.spec import daemon_json_rules, engine_options
 from nodeagent.spec.engine_options import EngineOptionsRecord, Options
@@ -427,7 +427,7 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
 
     dockerd prints the reason as plain text, and one of its threads may log a line after that.
     """
-    crash = dockerd_flags.last_crash_message(journal)
+    crash = dockerd_cli.last_crash_message(journal)
     if crash:
         return f"it crashed: {crash}"
     newest_first = journal[::-1]

@@ -21,7 +21,7 @@ from nodeagent import paths
 from nodeagent.converge.changes import Reboot, RestartUnit
 from nodeagent.converge.cluster_changes import ReleaseLock, TakeLock
 from nodeagent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec

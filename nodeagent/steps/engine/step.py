@@ -11,13 +11,13 @@ from nodeagent import paths
 from nodeagent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit, WriteFile
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.machine import dockerd_flags
+from nodeagent.machine import dockerd_cli
 from nodeagent.spec import daemon_json_rules, engine_options
 from nodeagent.spec.engine_options import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback
 from nodeagent.steps.engine.engine_state import EngineState, observe
-from nodeagent.steps.node import service_prerequisites
+from nodeagent.steps.node import ensure_unit_and_image
 from nodeagent.steps.swarm import overlay_mtu
 
 # The oldest Engine this version is tested with; also the first that knows cgroup v2
@@ -70,7 +70,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
 def _block_if_unusable(state: EngineState) -> Plan | None:
     """Block if this machine has no Engine that nodeagent can configure; else return None."""
     if state.unit.load == "masked":
-        fix = service_prerequisites.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
+        fix = ensure_unit_and_image.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
         return block("docker.service is masked", fix=fix)
     if state.has_snap:
         return block(
@@ -91,7 +91,7 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
     """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
-        if version and dockerd_flags.major_minor(version) < MIN_VERSION:
+        if version and dockerd_cli.major_minor(version) < MIN_VERSION:
             return block(
                 f"Docker Engine {version} is too old",
                 fix=f"install {MIN_VERSION[0]}.{MIN_VERSION[1]} or newer",
@@ -114,7 +114,7 @@ def _merge_options(
         is_in_file = file_options.get("cluster-store") == engine_options.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
         classic = engine_options.classic_swarm_options(state.address, has_store=has_store)
-    has_mtu_option = dockerd_flags.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
+    has_mtu_option = dockerd_cli.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
     is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
     mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
     merged = engine_options.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)

@@ -32,8 +32,8 @@ from nodeagent.spec.address import NoAddress, node_address
 from nodeagent.spec.spec import NodeSpec, Role
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_config
-from nodeagent.steps.node import data_disks
-from nodeagent.steps.node.data_disks import DisksState
+from nodeagent.steps.node import check_data_mounts
+from nodeagent.steps.node.check_data_mounts import DisksState
 
 NODE_NAME_PATTERN = (
     r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"  # RFC 1123; Network.hostname() is lower case
@@ -225,9 +225,9 @@ def is_machine_id(text: str) -> bool:
 
 def observe(spec: NodeSpec, host: Host) -> IdentityState:
     """Observe the machine and its disks, and find containers that must not run with their state."""
-    state = replace(observe_without_daemons(spec, host), disks=data_disks.observe(host))
+    state = replace(observe_without_daemons(spec, host), disks=check_data_mounts.observe(host))
     unwanted: tuple[str, ...] = ()
-    if data_disks.check_missing_disks(state.disks):
+    if check_data_mounts.check_missing_disks(state.disks):
         unwanted = (
             membership.JOIN_CONTAINER,
         )  # it would offer a classic Swarm an Engine without its data
@@ -356,7 +356,7 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
         )
     if not state.has_machine_id:
         return block(f"{paths.MACHINE_ID} is empty", fix="systemd-machine-id-setup, then reboot")
-    missing_disk_plan = data_disks.check_missing_disks(state.disks)
+    missing_disk_plan = check_data_mounts.check_missing_disks(state.disks)
     try:
         copied_from = state.copied_from(spec)
         recorded = None
@@ -374,9 +374,9 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
     if missing_disk_plan:
         removals = [RemoveContainer(name) for name in state.containers]
         return change(*removals) if removals else missing_disk_plan
-    disk_plan = data_disks.restart_for_late_mounts(state.disks) or data_disks.update_record(
+    disk_plan = check_data_mounts.restart_for_late_mounts(
         state.disks
-    )
+    ) or check_data_mounts.update_record(state.disks)
     return disk_plan or _check_address_and_name(state) or _update_record(spec, state, recorded)
 
 

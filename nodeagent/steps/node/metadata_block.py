@@ -17,7 +17,7 @@ from nodeagent.converge.plan import Plan, Step, change, done
 from nodeagent.machine.model import Rule, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.node import service_prerequisites
+from nodeagent.steps.node import ensure_unit_and_image
 
 # The rules that the unit sets: the machine's own packets are routed as usual, and those that it
 # would forward for containers are rejected. Flushing or reloading a firewall does not touch routing
@@ -45,14 +45,14 @@ def observe(spec: NodeSpec, host: Host) -> MetadataBlockState | None:
     """Return None, and observe nothing, if the spec turns security off."""
     if spec.security == "off":
         return None
-    unit, journal = service_prerequisites.observe_unit(paths.METADATA_BLOCK_UNIT, host)
+    unit, journal = ensure_unit_and_image.observe_unit(paths.METADATA_BLOCK_UNIT, host)
     return MetadataBlockState(unit, host.network.rules(), journal)
 
 
 def diff(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
     if spec.security == "off" or state is None:
         return done("security is off: containers can reach the metadata service")
-    start = service_prerequisites.ensure_running(
+    start = ensure_unit_and_image.ensure_running(
         paths.METADATA_BLOCK_UNIT, state.unit, state.journal
     )
     if start is not None:

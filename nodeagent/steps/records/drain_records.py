@@ -16,7 +16,7 @@ from typing import Annotated
 
 from nodeagent.machine import json_text, records
 from nodeagent.machine.model import Service, SwarmNode
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 
 CORDON_LABEL = "nodeagent.drain"
 MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated
 
 from nodeagent.machine import records
-from nodeagent.machine.terminal_text import one_line
+from nodeagent.machine.sanitize_output import one_line
 
 MAX_HISTORY_ENTRIES = 10
 _MAX_LINES = 100

@@ -39,7 +39,7 @@ from nodeagent.converge.cluster_changes import (
 from nodeagent.converge.plan import Plan, block, change, done, wait
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import Secret
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import SwarmInfo, SwarmNode
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine.config_rollback import mark_restart_pending

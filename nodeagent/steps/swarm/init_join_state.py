@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network
 
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import (
     ABSENT,
     MANAGER_SERVICE,

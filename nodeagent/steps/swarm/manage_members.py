@@ -11,7 +11,8 @@ is no lock, because every change here can be made twice without harm. The acting
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
 again (`saved_labels.py`), makes nodes register again that the Swarm wrongly lists as down
-(`stale_node_status.py`), and reports workers whose tokens Consul has lost (`orphaned_workers.py`).
+(`stale_node_status.py`), and reports workers whose tokens Consul has lost
+(`lost_worker_tokens.py`).
 
 The problems that this step sees are other nodes', so after an error its own node stays ready, and
 the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
@@ -53,8 +54,8 @@ from nodeagent.steps.records.drain_records import supports_drains
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import (
     absent_nodes,
+    lost_worker_tokens,
     mode,
-    orphaned_workers,
     overlay_mtu,
     saved_labels,
     stale_node_status,
@@ -227,7 +228,7 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
         if changes:
             return change(*changes)
         acting = state.acting or "nobody yet"
-        return done(f"{acting} manages the members", notice=orphaned_workers.notice(state))
+        return done(f"{acting} manages the members", notice=lost_worker_tokens.notice(state))
     if state.min_quorum != spec.servers:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
@@ -246,7 +247,9 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
         return change(*changes)
     summary = _summary(spec, state)
     return done(
-        summary, is_pending=_is_change_expected(spec, state), notice=orphaned_workers.notice(state)
+        summary,
+        is_pending=_is_change_expected(spec, state),
+        notice=lost_worker_tokens.notice(state),
     )
 
 

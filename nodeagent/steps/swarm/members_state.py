@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from nodeagent import paths
 from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import Secret
-from nodeagent.machine.consul_api import majority
+from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmNode, Token
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.node.identity import NODE_NAME_PATTERN

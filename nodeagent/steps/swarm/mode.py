@@ -17,7 +17,7 @@ from typing import Literal
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.dockerd_cli import major_minor
 from nodeagent.machine.model import CommandWord, EngineInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import engine_options

@@ -18,7 +18,7 @@ from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, WriteFile
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, change, done
-from nodeagent.converge.swarm_changes import SetSwarmNode
+from nodeagent.converge.service_and_node_updates import SetSwarmNode
 from nodeagent.machine import json_text
 from nodeagent.machine.model import ABSENT, Entries, SwarmNode
 from nodeagent.machine.protocols import Host

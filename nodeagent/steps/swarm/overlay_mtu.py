@@ -19,7 +19,7 @@ from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, WriteFile
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.grace_period import GracePeriod
-from nodeagent.machine.dockerd_flags import major_minor
+from nodeagent.machine.dockerd_cli import major_minor
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import interface_with_address, node_address

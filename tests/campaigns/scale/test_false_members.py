@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent.errors import Secret
-from nodeagent.spec import secrets
-from nodeagent.spec.worker_requests import ADMITTED
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.credential_requests import ADMITTED
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.intruder import (
@@ -64,7 +64,7 @@ def is_known(asked: Machine, token: str) -> bool:
 
 def granted(node: str, made_up: str) -> str:
     """The token that a node has once its request is granted."""
-    return secrets.node_token(Secret(made_up), node).reveal()
+    return cluster_secrets.node_token(Secret(made_up), node).reveal()
 
 
 def wait_member(server: Machine, name: str, address: str = STRANGER) -> None:

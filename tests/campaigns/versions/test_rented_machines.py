@@ -212,9 +212,9 @@ def assert_closed(provider: Provider) -> None:
 
 
 def knock(provider: Provider, machine: Machine, key: str) -> None:
-    send = f"port_knock.send({key!r}, [{machine.address!r}], {paths.FILES_PORT})"
+    send = f"firewall_knock.send({key!r}, [{machine.address!r}], {paths.FILES_PORT})"
     provider.lab.run(
-        sys.executable, "-c", f"from nodeagent.machine.adapters import port_knock; {send}"
+        sys.executable, "-c", f"from nodeagent.machine.adapters import firewall_knock; {send}"
     )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.lab import (
     classic_cluster,
     cluster,
@@ -75,8 +75,8 @@ def test_strangers_get_nothing_from_any_port(pair: list[Machine]) -> None:
     """None, another cluster's, the certificate all workers share, a worker's own Engine's."""
     worker = pair[1]
     now, pki = time.time(), LocalPki()
-    foreign = secrets.new(pki, now)
-    [(seed, authority)] = secrets.engine_authorities(foreign, pki)
+    foreign = cluster_secrets.new(pki, now)
+    [(seed, authority)] = cluster_secrets.engine_authorities(foreign, pki)
     others = pki.issue(seed, authority, ("server1",), 3600, now, (pair[0].address,)).reveal()
     shared = worker.read(str(paths.CONSUL_CERTIFICATE))
     own = worker.read(str(paths.ENGINE_CERTIFICATE))

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.errors import Exit
-from nodeagent.spec.secrets import dump
+from nodeagent.spec.cluster_secrets import dump
 from tests.lab import cluster
 from tests.lab.classic_cluster import classic_file
 from tests.lab.flavours import FLAVOURS

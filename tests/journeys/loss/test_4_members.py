@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodeagent import paths
 from nodeagent.errors import Exit
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.journeys.loss import servers_name
 from tests.lab import (
     backups,
@@ -58,14 +58,14 @@ def test_a_server_becomes_a_worker_and_a_server_again(site: Site) -> None:
     wait_servers(first, 2)
     cluster.wait_ready(site.all)
     assert cluster.status(turned)["about"]["role"] == "worker"
-    token = secrets.derive_token(LocalPki(), keys.cluster_key, "server token")
+    token = cluster_secrets.derive_token(LocalPki(), keys.cluster_key, "server token")
     folders = [str(path) for path in (paths.SPEC.parent, paths.STATE, paths.RUN)]
     for secret in (keys.cluster_key, token):
         found = turned.run("grep", "-rlaF", "-e", secret.reveal(), *folders, check=False)
         assert found.stdout == "", "a worker may not have it"
     assert running() == before, first.sh("docker service ps --no-trunc shop_web; docker node ls")
 
-    turned.write("/root/secrets.json", secrets.dump(keys).reveal(), 0o600)
+    turned.write("/root/secrets.json", cluster_secrets.dump(keys).reveal(), 0o600)
     turned.write("/root/node.yaml", spec, 0o600)
     cluster.edit_spec(turned, role="server")
     cluster.wait_state(turned, "blocked", "nodeagent install --spec")

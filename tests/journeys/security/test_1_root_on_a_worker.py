@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from nodeagent.errors import Secret
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.lab.intruder import (
     MANAGER_TOKEN,
     PREFIX,
@@ -215,7 +215,7 @@ def is_known(asked: Machine, token: str) -> bool:
 
 def granted(node: str, made_up: str) -> str:
     """The token that a node has once its request is granted."""
-    return secrets.node_token(Secret(made_up), node).reveal()
+    return cluster_secrets.node_token(Secret(made_up), node).reveal()
 
 
 def test_a_worker_gets_no_token_in_anothers_name(four: list[Machine], loot: Loot) -> None:

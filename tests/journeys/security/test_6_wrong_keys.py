@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets, spec
+from nodeagent.spec import cluster_secrets, spec
 from tests.lab import cluster
 from tests.lab.elections import undisturbed
 from tests.lab.host import Waiting, wait_until
@@ -49,8 +49,8 @@ def worker_secrets(now: float) -> str:
     data = spec.parse(
         "{cluster: demo, servers: 1, address: eth1, datacenter: lab}", "x", spec.Cluster
     )
-    made = secrets.for_workers(secrets.new(PKI, now), data, PKI, now)
-    return secrets.dump(made).reveal()
+    made = cluster_secrets.for_workers(cluster_secrets.new(PKI, now), data, PKI, now)
+    return cluster_secrets.dump(made).reveal()
 
 
 def test_a_node_with_another_clusters_key(lab: Lab, four: list[Machine]) -> None:

@@ -25,7 +25,7 @@ from nodeagent.diagnose.report import Paint
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine.adapters import clock
 from nodeagent.machine.model import Entry
-from nodeagent.machine.terminal_text import sanitize
+from nodeagent.machine.sanitize_output import sanitize
 from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.agent.test_status import assert_fits, jsonschema
 from tests.unit.expect import assert_golden

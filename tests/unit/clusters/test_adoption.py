@@ -11,7 +11,7 @@ from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import RefusedError
 from nodeagent.features.drain.drain_client import DrainClient
-from nodeagent.operations import reset
+from nodeagent.operations import uninstall
 from nodeagent.operations.adoption import on_node
 from nodeagent.spec.address import interface_with_address
 from nodeagent.steps.node import dns
@@ -167,8 +167,8 @@ def test_a_node_that_is_reset_stays_in_the_swarm_and_is_forgotten(name: str) -> 
     converge(world)
     first, machine = world.machines["server11"], world.machines[name]
     nodes = first.engine.swarm_nodes()
-    assert "--force" not in reset.losses(machine.host).values()
-    assert reset.engine_cleanup_changes(machine.host) == []
+    assert "--force" not in uninstall.losses(machine.host).values()
+    assert uninstall.engine_cleanup_changes(machine.host) == []
     on_node.release(machine.spec, machine.host)
     machine.systemd.stop(paths.CONSUL_UNIT)
     for _ in range(3):

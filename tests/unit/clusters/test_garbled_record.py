@@ -14,10 +14,10 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge import cycle as converge_cycle
 from nodeagent.converge.cluster_changes import DeleteKeys
-from nodeagent.machine import consul_api
+from nodeagent.machine import consul_responses
 from nodeagent.machine.adapters.consul_services import CHECK_META_KEY, services_by_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service, SwarmNode
-from nodeagent.spec.worker_requests import TokenRequest
+from nodeagent.spec.credential_requests import TokenRequest
 from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import (
@@ -185,7 +185,7 @@ def members_with(found: Callable[[FakeConsul], tuple[Member, ...]], garbled: Jso
     """Return a `members` for FakeConsul: one more answers as `GET /v1/agent/members` has it."""
 
     def members(consul: FakeConsul) -> tuple[Member, ...]:
-        return found(consul) + consul_api.parse_members([garbled])
+        return found(consul) + consul_responses.parse_members([garbled])
 
     return members
 

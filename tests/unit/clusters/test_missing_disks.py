@@ -10,7 +10,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.machine.model import LogSettings, Mount, Unit
 from nodeagent.steps.classic import membership
-from nodeagent.steps.node import data_disks
+from nodeagent.steps.node import check_data_mounts
 from tests.unit.clusters.classic import (
     assert_one_classic_swarm,
     converge_classic,
@@ -270,14 +270,18 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     """Without an Engine that is late, too, it would end containers that it does not find."""
     world = ready_classic_cluster(workers=1)
     worker = world.machines["worker21"]
-    worker.systemd.units[data_disks.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
+    worker.systemd.units[check_data_mounts.CONTAINERD_UNIT] = Unit(
+        "loaded", "active", "run-0", "enabled"
+    )
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
-    late = Mount(data_disks.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1)
+    late = Mount(
+        check_data_mounts.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1
+    )
     worker.systemd.disks = (late,)
-    assert data_disks.observe(worker.host).late_mounts == {}
+    assert check_data_mounts.observe(worker.host).late_mounts == {}
 
     worker.systemd.disks = (replace(late, mount_point=Path("/var/lib")),)
-    state = data_disks.observe(worker.host)
+    state = check_data_mounts.observe(worker.host)
     first_unit, *_, last_unit = state.late_mounts
-    assert (first_unit, last_unit) == (data_disks.CONTAINERD_UNIT, paths.ENGINE_UNIT)
+    assert (first_unit, last_unit) == (check_data_mounts.CONTAINERD_UNIT, paths.ENGINE_UNIT)
     assert state.containers == ["db"]

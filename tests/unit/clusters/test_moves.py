@@ -11,7 +11,7 @@ import pytest
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cycle import apply_change
 from nodeagent.features.disk import image_ref_hashes
-from nodeagent.features.drain import workloads
+from nodeagent.features.drain import service_with_tasks
 from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.protocols import Host
@@ -232,7 +232,7 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
 def test_constraints_that_exclude_a_node(constraint: str, may_run: bool) -> None:
     node = SwarmNode("id", "worker1", "worker", "ready", labels={"disk": "ssd"})
     spec = {"TaskTemplate": template(Placement={"Constraints": [constraint]})}
-    assert workloads.Workload(SwarmService("web", 1, spec), ()).may_run_on(node) == may_run
+    assert service_with_tasks.Workload(SwarmService("web", 1, spec), ()).may_run_on(node) == may_run
 
 
 def test_a_service_with_a_task_that_finds_no_node_is_not_updated() -> None:
@@ -307,7 +307,7 @@ def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> Non
         for _ in range(2):
             move(shop)
         services = shop.orchestrator.services.values()
-        recorded = workloads.collect(
+        recorded = service_with_tasks.collect(
             services, (), KEYS, shop["server11"].host.consul.get(KEYS.moves)
         )
         assert image_ref_hashes.hash_reference("web:2") in image_ref_hashes.hash_service_images(

@@ -27,7 +27,7 @@ from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.provision import install
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.unit.agent.test_status import READY, SCENARIOS, assert_fits
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
@@ -498,7 +498,9 @@ def test_user_data(role: str, spec: Path, capfd: Out) -> None:
 @pytest.fixture
 def keys(tmp_path: Path) -> Path:
     path = tmp_path / "secrets.json"
-    LocalFiles().write(path, secrets.dump(secrets.new(LocalPki(), time.time())).reveal(), 0o600)
+    LocalFiles().write(
+        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
+    )
     return path
 
 
@@ -511,7 +513,7 @@ def test_new_secrets_are_for_their_owner_alone(tmp_path: Path, capfd: Out) -> No
     assert printed.out.startswith(f"{path}: the keys of a new cluster. Keep it safe")
     assert f"nodeagent user-data --secrets {path} " in printed.out
     assert path.stat().st_mode & 0o777 == 0o600
-    secrets.parse(path.read_text(), "secrets.json", "server", LocalPki())
+    cluster_secrets.parse(path.read_text(), "secrets.json", "server", LocalPki())
     assert json.loads(path.read_text())["cluster_key"] not in printed.out
 
 
@@ -529,7 +531,7 @@ def test_secrets_are_never_written_over(in_the_way: str, keys: Path, capfd: Out)
 
 def test_new_secrets_on_standard_output(capfd: Out) -> None:
     assert main(["secrets", "new", "-"]) == Exit.OK
-    secrets.parse(capfd.readouterr().out, "-", "server", LocalPki())
+    cluster_secrets.parse(capfd.readouterr().out, "-", "server", LocalPki())
     assert not Path("-").exists()
 
 
@@ -670,9 +672,9 @@ def test_the_journal_gets_priorities(
 
 
 def call_within_schema(monkeypatch: pytest.MonkeyPatch, act: Callable[[], dict[str, Any]]) -> None:
-    from nodeagent.spec import schema
+    from nodeagent.spec import json_schema
 
-    monkeypatch.setattr(schema, "json_schema", act)
+    monkeypatch.setattr(json_schema, "json_schema", act)
 
 
 BROKEN = {"outcome": "fail", "check": "host.disk.space", "sentence": "/ is full"}

@@ -85,7 +85,7 @@ def test_the_text_of_an_error(monkeypatch: pytest.MonkeyPatch, capfd: Out) -> No
     def fail() -> None:
         raise HostError(f"look{BAD}", f"there{BAD}", f"why{BAD}", f"do that{BAD}")
 
-    monkeypatch.setattr("nodeagent.spec.schema.json_schema", fail)
+    monkeypatch.setattr("nodeagent.spec.json_schema.json_schema", fail)
     assert main(["schema"]) == Exit.WAITING
     printed = capfd.readouterr().err
     assert_harmless(printed)

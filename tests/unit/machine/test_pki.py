@@ -19,7 +19,7 @@ from cryptography.x509 import verification
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.adapters.pki import LocalPki
 from nodeagent.machine.model import Certificate
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from tests.unit.fakes import NOW
 
 PKI = LocalPki()
@@ -64,8 +64,8 @@ def test_what_is_for_one_purpose_says_nothing_about_another() -> None:
 
 def test_a_cluster_finds_its_keys_again_with_every_later_version() -> None:
     """Another value here is another key on every node of every cluster there is."""
-    kept = secrets.ServerSecrets(SEED, (AUTHORITY,), {})
-    keys = secrets.derive_keys(kept, PKI)
+    kept = cluster_secrets.ServerSecrets(SEED, (AUTHORITY,), {})
+    keys = cluster_secrets.derive_keys(kept, PKI)
     assert keys.server_token is not None
     assert {
         "gossip": keys.gossip[0].reveal(),
@@ -408,12 +408,12 @@ def test_bytes_of_any_kind_are_refused() -> None:
 # -- the CAs of Engines' ports, and what is signed on request
 
 ADDRESSES = ("10.10.0.11", "127.0.0.1")
-KEPT = secrets.ServerSecrets(SEED, (AUTHORITY,), {})
-[(ENGINE_SEED, ENGINE_AUTHORITY)] = secrets.engine_authorities(KEPT, PKI)
+KEPT = cluster_secrets.ServerSecrets(SEED, (AUTHORITY,), {})
+[(ENGINE_SEED, ENGINE_AUTHORITY)] = cluster_secrets.engine_authorities(KEPT, PKI)
 
 
 def csr_of(request_and_key: Secret) -> str:
-    [text] = secrets.pem_blocks(request_and_key.reveal(), "CERTIFICATE REQUEST")
+    [text] = cluster_secrets.pem_blocks(request_and_key.reveal(), "CERTIFICATE REQUEST")
     return text
 
 
@@ -429,7 +429,9 @@ def uses(pem: str) -> set[str]:
 
 
 def test_every_server_makes_the_same_ca_for_engines_to_the_byte() -> None:
-    again = secrets.engine_authorities(secrets.ServerSecrets(SEED, (AUTHORITY,), {}), LocalPki())
+    again = cluster_secrets.engine_authorities(
+        cluster_secrets.ServerSecrets(SEED, (AUTHORITY,), {}), LocalPki()
+    )
     assert again == ((ENGINE_SEED, ENGINE_AUTHORITY),)
     [about] = PKI.certificates(ENGINE_AUTHORITY)
     [cluster] = PKI.certificates(AUTHORITY)
@@ -533,8 +535,11 @@ def test_a_request_that_was_damaged_anywhere_is_refused_or_is_right() -> None:
 
 def test_a_certificate_and_its_key_belong_together() -> None:
     mine, other = issue(), issue()
-    [pem], [key] = secrets.pem_blocks(mine, "CERTIFICATE"), secrets.pem_blocks(mine, "PRIVATE KEY")
-    [strange] = secrets.pem_blocks(other, "PRIVATE KEY")
+    [pem], [key] = (
+        cluster_secrets.pem_blocks(mine, "CERTIFICATE"),
+        cluster_secrets.pem_blocks(mine, "PRIVATE KEY"),
+    )
+    [strange] = cluster_secrets.pem_blocks(other, "PRIVATE KEY")
     assert PKI.is_pair(pem + key)
     assert PKI.is_pair(key + pem)
     for text in ("", "junk", pem, key, pem + strange, pem + key[:80], "\udc80"):
@@ -543,8 +548,8 @@ def test_a_certificate_and_its_key_belong_together() -> None:
 
 def test_each_signing_request_has_its_own_key() -> None:
     requests = [PKI.request("x").reveal() for _ in range(2)]
-    keys = {secrets.pem_blocks(text, "PRIVATE KEY")[0] for text in requests}
+    keys = {cluster_secrets.pem_blocks(text, "PRIVATE KEY")[0] for text in requests}
     assert len(keys) == 2
     pem = signed(csr_of(Secret(requests[0])))
-    assert PKI.is_pair(pem + secrets.pem_blocks(requests[0], "PRIVATE KEY")[0])
-    assert not PKI.is_pair(pem + secrets.pem_blocks(requests[1], "PRIVATE KEY")[0])
+    assert PKI.is_pair(pem + cluster_secrets.pem_blocks(requests[0], "PRIVATE KEY")[0])
+    assert not PKI.is_pair(pem + cluster_secrets.pem_blocks(requests[1], "PRIVATE KEY")[0])

@@ -14,8 +14,8 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import HostError, UsageError
 from nodeagent.machine.model import Entry, Op
 from nodeagent.operations.rotate_keys import Rotation
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import PURPOSES, Purpose, ServerSecrets, WorkerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import PURPOSES, Purpose, ServerSecrets, WorkerSecrets
 from nodeagent.steps.consul import acl, quorum
 from nodeagent.steps.records import kv_keys
 from tests.unit.branches import Killed
@@ -67,9 +67,9 @@ def rotation(world: World, *, without: tuple[str, ...] = ()) -> tuple[Rotation, 
     return Rotation(machine.spec, machine.host, lines.append, without), lines
 
 
-def kept(machine: Machine) -> secrets.Secrets:
+def kept(machine: Machine) -> cluster_secrets.Secrets:
     text = machine.files.texts[paths.SECRETS]
-    return secrets.parse(text, "kept", machine.spec.role, PKI)
+    return cluster_secrets.parse(text, "kept", machine.spec.role, PKI)
 
 
 def assert_all_use(world: World, purpose: Purpose, old: ServerSecrets) -> None:
@@ -85,16 +85,18 @@ def assert_all_use(world: World, purpose: Purpose, old: ServerSecrets) -> None:
         assert own_secrets.authorities == first.authorities
         if isinstance(own_secrets, WorkerSecrets):
             assert (
-                secrets.derive_keys(own_secrets, PKI).gossip
-                == secrets.derive_keys(first, PKI).gossip
+                cluster_secrets.derive_keys(own_secrets, PKI).gossip
+                == cluster_secrets.derive_keys(first, PKI).gossip
             )
-            assert own_secrets.generation == secrets.derive_keys(first, PKI).generation
+            assert own_secrets.generation == cluster_secrets.derive_keys(first, PKI).generation
         else:
             assert own_secrets == first
         pem = machine.files.texts[paths.CONSUL_CERTIFICATE]
         assert PKI.is_signed(pem, first.authorities[0])
-    assert world.gossip_keys == [key.reveal() for key in secrets.derive_keys(first, PKI).gossip]
-    generation = secrets.derive_keys(first, PKI).generation
+    assert world.gossip_keys == [
+        key.reveal() for key in cluster_secrets.derive_keys(first, PKI).gossip
+    ]
+    generation = cluster_secrets.derive_keys(first, PKI).generation
     ours = [t.description.split() for t in world.tokens.values() if "nodeagent" in t.description]
     assert {fields[1] for fields in ours} == {generation}
     assert ["node", "worker21"] in [fields[2:4] for fields in ours]
@@ -255,7 +257,7 @@ def test_a_node_that_goes_away_after_its_word_is_waited_for_before_the_next_step
     assert len(consul.world.gossip_keys) == 1, "nothing is installed yet"
     worker.boot()
     clock.on_wait = whole
-    old = secrets.derive_keys(kept(world.machines["server11"]), PKI).gossip[0].reveal()
+    old = cluster_secrets.derive_keys(kept(world.machines["server11"]), PKI).gossip[0].reveal()
     rotation(world)[0].rotate("gossip")
     assert old not in world.gossip_keys
 
@@ -371,7 +373,7 @@ def test_who_began_from_older_secrets_writes_over_none(monkeypatch: pytest.Monke
         world.machines["server11"].consul,
         kv_keys.KvKeys(make_spec().key_prefix).server_secrets,
     )
-    older_text = secrets.dump(replace(newest, serial=1)).reveal()
+    older_text = cluster_secrets.dump(replace(newest, serial=1)).reveal()
     whole, calls = consul.get, itertools.count()
 
     def get(prefix: str) -> Mapping[str, Entry]:
@@ -397,7 +399,7 @@ def test_secrets_that_no_server_knows_are_not_written_over_others() -> None:
 
     def late(*ops: Op) -> bool:
         consul.transact = whole  # type: ignore[method-assign] # back to what it was
-        host.consul.transact(Op("cas", secrets_key, secrets.dump(newest).reveal()))
+        host.consul.transact(Op("cas", secrets_key, cluster_secrets.dump(newest).reveal()))
         return whole(*ops)
 
     consul.transact = late  # type: ignore[method-assign] # the other one is faster

@@ -25,9 +25,9 @@ from nodeagent.converge.cycle import preview, run_cycle
 from nodeagent.converge.plan import Step, change
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Container
-from nodeagent.spec.secrets import NodeTokens, ServerSecrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
+from nodeagent.spec.credential_requests import EngineRequest
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.spec.worker_requests import EngineRequest
 from nodeagent.steps.swarm import step as swarm
 from tests.unit.fakes import World, make_spec
 

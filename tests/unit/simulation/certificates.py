@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import ServerSecrets, WorkerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import ServerSecrets, WorkerSecrets
 from tests.unit.simulation.clock import NOW
 from tests.unit.simulation.specs import make_spec
 
@@ -27,13 +27,13 @@ PKI = CachingPki()
 @functools.cache
 def server_secrets() -> ServerSecrets:
     """Return the secrets that the servers of every simulated cluster have."""
-    return secrets.new(PKI, NOW)
+    return cluster_secrets.new(PKI, NOW)
 
 
 @functools.cache
 def worker_secrets() -> WorkerSecrets:
     """Return the secrets that the workers of every simulated cluster have."""
-    return secrets.for_workers(server_secrets(), make_spec(), PKI, NOW)
+    return cluster_secrets.for_workers(server_secrets(), make_spec(), PKI, NOW)
 
 
 def is_trusted(certificate: str, authorities: str) -> bool:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine import dockerd_flags
+from nodeagent.machine import dockerd_cli
 from nodeagent.machine.model import (
     CommandWord,
     EngineInfo,
@@ -20,7 +20,7 @@ from nodeagent.machine.model import (
     SwarmInfo,
     SwarmNode,
 )
-from nodeagent.machine.published_containers import RunningContainer
+from nodeagent.machine.parse_container_ports import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 from nodeagent.spec import engine_options
 from nodeagent.steps.swarm import mode
@@ -128,7 +128,7 @@ class FakeEngine:
         configured = json.loads(self.machine.files.read(paths.DAEMON_JSON) or "{}")
         if "cluster-store" not in configured:
             return ""
-        version = dockerd_flags.major_minor(self.machine.program.installed_version)
+        version = dockerd_cli.major_minor(self.machine.program.installed_version)
         if version >= engine_options.CLUSTER_STORE_REMOVED_IN:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():

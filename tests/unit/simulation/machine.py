@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_runtime
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.kernel import CGROUP, SWAP_V2
+from nodeagent.steps.node.kernel_memory_accounting import CGROUP, SWAP_V2
 from tests.unit.simulation.certificates import PKI, server_secrets, worker_secrets
 from tests.unit.simulation.classic_manager import FakeManager
 from tests.unit.simulation.clock import FakeClock
@@ -66,7 +66,7 @@ class Machine:
         self.files.link(dns.RESOLV_CONF, dns.STUB_RESOLV_CONF)
         if spec.is_secured:
             own_secrets = server_secrets() if spec.is_server else worker_secrets()
-            self.files.write(paths.SECRETS, secrets.dump(own_secrets).reveal(), 0o600)
+            self.files.write(paths.SECRETS, cluster_secrets.dump(own_secrets).reveal(), 0o600)
         self.clock = FakeClock()
         self.program = FakeProgram(self)
         self.systemd = FakeSystemd(self)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject, SwarmNode
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask, endpoint_settings
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.published_containers import RunningContainer
+from nodeagent.machine.parse_container_ports import RunningContainer
 from tests.unit.simulation.orchestrator import Orchestrator
 
 

@@ -12,8 +12,8 @@ from nodeagent import paths
 from nodeagent.cli import main
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine.model import Droplet, Interface
-from nodeagent.spec import secrets
-from nodeagent.steps.node import identity, node_spec
+from nodeagent.spec import cluster_secrets
+from nodeagent.steps.node import identity, resolve_spec
 from tests.unit.fakes import NOW, PKI, SPEC, Machine, World, make_spec, server_secrets
 
 Out = pytest.CaptureFixture[str]
@@ -88,22 +88,22 @@ def test_what_was_kept_and_cannot_be_read_is_asked_for_again(text: str) -> None:
     host = World().machine(spec, "10.10.0.11")
     host.files.write(paths.METADATA, text, 0o644)
     with pytest.raises(HostError):
-        node_spec.with_address(spec, host.host)
+        resolve_spec.with_address(spec, host.host)
     host.metadata.answer = DROPLET
-    assert node_spec.with_address(spec, host.host).address == "10.10.0.11"
+    assert resolve_spec.with_address(spec, host.host).address == "10.10.0.11"
 
 
 def test_a_region_is_filled_in_without_a_private_network() -> None:
     spec = make_spec(datacenter="metadata:region")
     machine = World().machine(spec, "10.10.0.11")
     machine.metadata.answer = Droplet("nyc3", "")
-    assert node_spec.with_address(spec, machine.host).datacenter == "nyc3"
+    assert resolve_spec.with_address(spec, machine.host).datacenter == "nyc3"
 
 
 def test_a_workers_certificate_names_a_host_all_the_same() -> None:
     """Go's newer parsers refuse a certificate with a malformed DNS name in it."""
     spec = make_spec(datacenter="metadata:region")
-    found = secrets.for_workers(server_secrets(), spec, PKI, NOW)
+    found = cluster_secrets.for_workers(server_secrets(), spec, PKI, NOW)
     [certificate] = PKI.certificates(found.certificate.reveal())
     assert certificate.names == ("worker.region.consul",)
 

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from nodeagent.errors import Exit, SpecError
-from nodeagent.spec import schema, spec
+from nodeagent.spec import json_schema, spec
 from nodeagent.spec.spec import Agent, Cluster, Consul, Engine, Log, Spec, Swarm
 
 PROJECT = Path(__file__).parents[3]
@@ -651,8 +651,8 @@ ONLY_OURS = [
 @functools.cache
 def schema_validator() -> Any:
     jsonschema: Any = importlib.import_module("jsonschema")
-    jsonschema.Draft202012Validator.check_schema(schema.json_schema())
-    return jsonschema.Draft202012Validator(schema.json_schema())
+    jsonschema.Draft202012Validator.check_schema(json_schema.json_schema())
+    return jsonschema.Draft202012Validator(json_schema.json_schema())
 
 
 def schema_takes(text: str) -> bool:
@@ -682,7 +682,7 @@ def test_where_the_schema_is_milder_is_known() -> None:
 
 def test_the_committed_schema_is_current() -> None:
     committed = json.loads((PROJECT / "docs/node.schema.json").read_text("utf-8"))
-    assert committed == schema.json_schema(), "run `make schema`"
+    assert committed == json_schema.json_schema(), "run `make schema`"
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from nodeagent.diagnose.facts import Comparison, Context, baseline_diff
 from nodeagent.diagnose.findings import Check, Result, Status, Verdict
 from nodeagent.errors import RefusedError, UsageError
 from nodeagent.machine.model import Op
-from nodeagent.operations import change_list
+from nodeagent.operations import baseline_change_list
 from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.diagnose.probes import FakeProbes
@@ -141,10 +141,10 @@ def test_the_lists_of_changes(server: Node, worker: Node) -> None:
         worker.add_rule(port)
         worker.record("ok" if port < 13 else "fail")
     worker.add_rule(99)
-    here = change_list.local_changes(worker.context(), None)
+    here = baseline_change_list.local_changes(worker.context(), None)
     assert [row["at"] > 0 for row in here["changes"]] == [True, True, False]
-    assert len(change_list.local_changes(worker.context(), 1.0)["changes"]) == 15
-    [published] = change_list.cluster_changes(server.context(), server.machine.host, None)
+    assert len(baseline_change_list.local_changes(worker.context(), 1.0)["changes"]) == 15
+    [published] = baseline_change_list.cluster_changes(server.context(), server.machine.host, None)
     assert (published["node"], len(published["changes"]), published["left_out"]) == (
         worker.name,
         12,
@@ -152,11 +152,11 @@ def test_the_lists_of_changes(server: Node, worker: Node) -> None:
     )
     listed = {"schema_version": 1, "nodes": [here, published]}
     jsonschema.validate(listed, json.loads(SCHEMA.read_text("utf-8")))
-    lines = list(change_list.format_lines([here]))
+    lines = list(baseline_change_list.format_lines([here]))
     assert lines[0].startswith(f"{worker.name}: 3 changes since it was last seen healthy, 20")
     assert lines[3].strip() == "firewall: iptables -t filter -A INPUT --dport 99 -j DROP is new"
     with pytest.raises(UsageError, match="only a server"):
-        change_list.cluster_changes(worker.context(), worker.machine.host, None)
+        baseline_change_list.cluster_changes(worker.context(), worker.machine.host, None)
 
 
 def test_a_file_whose_text_was_not_kept_is_left_alone(worker: Node) -> None:

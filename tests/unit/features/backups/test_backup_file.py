@@ -13,7 +13,7 @@ from nodeagent.features.backups import contents
 from nodeagent.machine.adapters import backup_file
 from nodeagent.machine.adapters.backup_tools import LocalBackupTools, is_whole_snapshot
 from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 
 KEY = bytes(range(32))
 SAMPLE_BACKUPS = Path(__file__).parents[3] / "data/backups"
@@ -30,7 +30,7 @@ def written(tmp_path: Path, size: int = 100) -> tuple[Path, dict[str, bytes]]:
 
 def sample_backup(name: str = "format-1.backup") -> contents.Backup:
     pki = LocalPki()
-    keys = secrets.parse(
+    keys = cluster_secrets.parse(
         (SAMPLE_BACKUPS / "secrets.json").read_text(), "secrets.json", "server", pki
     )
     return contents.read(

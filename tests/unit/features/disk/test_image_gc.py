@@ -16,7 +16,7 @@ from nodeagent.features.disk import image_gc, image_origins, image_ref_hashes, i
 from nodeagent.features.disk.image_origins import ImageOrigins
 from nodeagent.features.disk.in_use_query import InUseQuery
 from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
-from nodeagent.features.drain.workloads import Workload
+from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry, JsonObject
 from nodeagent.machine.swarm_services import SwarmService

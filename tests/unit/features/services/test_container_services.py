@@ -13,7 +13,7 @@ from nodeagent.features.services.container_services import (
     PublishedService,
     derive_services,
 )
-from nodeagent.machine.published_containers import PublishedPort, RunningContainer
+from nodeagent.machine.parse_container_ports import PublishedPort, RunningContainer
 
 REDIS = RunningContainer(
     id="4f5a",

@@ -21,7 +21,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.operations.leave.departure_state import DepartureState
 from nodeagent.operations.leave.leave_cluster import ROLE_STEP, diff, leave_step
 from nodeagent.operations.leave.role_change import change_role
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from nodeagent.steps.node import identity
 from nodeagent.steps.node.identity import former_name
 from tests.unit.branches import Killed, killer
@@ -567,7 +567,9 @@ def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
     assert not server.consul.is_server
     assert "nodeagent/demo/servers/server13" not in world.kv
     key = server_secrets().cluster_key.reveal()
-    derived = secrets.derive_token(PKI, server_secrets().cluster_key, "server token").reveal()
+    derived = cluster_secrets.derive_token(
+        PKI, server_secrets().cluster_key, "server token"
+    ).reveal()
     texts = server.files.texts.items()
     assert [str(path) for path, text in texts if key in text or derived in text] == []
     assert not server.files.exists(paths.ORIGINALS / "secrets.json.1f2e")
@@ -578,7 +580,7 @@ def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
     assert blocked.is_blocked
     assert "nodeagent install --spec" in blocked.message
     assert all(result.state == "done" for result in blocked.results[1:]), "it is a worker meanwhile"
-    server.files.write(paths.SECRETS, secrets.dump(server_secrets()).reveal(), 0o600)
+    server.files.write(paths.SECRETS, cluster_secrets.dump(server_secrets()).reveal(), 0o600)
     turned(world, server, tmp_path)
     assert swarm.managers == set(NAMES)
     assert server.consul.is_server
@@ -614,7 +616,9 @@ def test_killed_after_every_change_of_role_it_goes_on(death: str, tmp_path: Path
         assert swarm.workers == {"server13", "worker21"}, after
         assert not server.consul.is_server
         text = server.files.texts[paths.SECRETS]
-        assert isinstance(secrets.parse(text, "", "worker", PKI), secrets.WorkerSecrets)
+        assert isinstance(
+            cluster_secrets.parse(text, "", "worker", PKI), cluster_secrets.WorkerSecrets
+        )
 
 
 @cache

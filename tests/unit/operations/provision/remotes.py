@@ -16,7 +16,7 @@ from nodeagent.errors import HostKeyMismatch, LoginError
 from nodeagent.features.backups.restore_source import RestoreSource
 from nodeagent.operations.provision import bootstrap, cloud_config, machine_list
 from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
-from nodeagent.spec import secrets, spec
+from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
 
@@ -110,8 +110,8 @@ def _user_data(server: Remote, role: Role) -> str:
     if not node.is_secured:
         return cloud_config.render(node, role, None)
     text = server.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
-    keys = secrets.parse(text, "secrets.json", "server", PKI)
-    assert isinstance(keys, secrets.ServerSecrets)
+    keys = cluster_secrets.parse(text, "secrets.json", "server", PKI)
+    assert isinstance(keys, cluster_secrets.ServerSecrets)
     return cloud_config.render(
         node, role, cloud_config.secrets_text(node, role, keys, PKI, FakeClock().now())
     )

@@ -18,8 +18,9 @@ from nodeagent import paths
 from nodeagent.errors import Secret, SpecError, UsageError
 from nodeagent.machine.adapters.pki import ORDER, LocalPki
 from nodeagent.operations.provision import cloud_config
-from nodeagent.spec import secrets, spec
-from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec import cluster_secrets as secrets
+from nodeagent.spec import spec
+from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import Agent, Cluster, Role, Spec
 from tests import programs
 from tools import render_examples

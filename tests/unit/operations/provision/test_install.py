@@ -20,7 +20,7 @@ from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.provision import install
 from nodeagent.operations.provision.install import PENDING_MARKER, ProgramLocation
-from nodeagent.spec.secrets import dump, for_workers, new
+from nodeagent.spec.cluster_secrets import dump, for_workers, new
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.fakes import FakeFiles
 from tools import shell_files

@@ -14,7 +14,7 @@ from nodeagent import paths
 from nodeagent.cli import main
 from nodeagent.errors import Exit, RefusedError
 from nodeagent.machine.model import Interface, Unit
-from nodeagent.operations.provision import machine_image, new_machines
+from nodeagent.operations.provision import machine_image, spec_from_running_cluster
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.swarm import mode
 from tests.unit.agent.test_status import assert_fits
@@ -158,7 +158,7 @@ def test_a_clones_spec_need_not_say_where_the_baked_image_came_from() -> None:
     machine.images.registry.clear()
     state = consul.observe(machine.spec, machine.host)
     assert consul.install_image_or_binary(machine.spec, state) is None
-    assert new_machines._image_archive(machine.spec.consul, machine.host) == digest
+    assert spec_from_running_cluster._image_archive(machine.spec.consul, machine.host) == digest
 
 
 def test_the_image_of_a_classic_swarm_is_baked_in() -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.errors import HostError, UsageError
-from nodeagent.features.ports import step as ports
+from nodeagent.features.ports import firewall
 from nodeagent.machine.model import Interface
 from nodeagent.operations.provision import machine_list
 from nodeagent.operations.provision.machine_list import Target
@@ -131,7 +131,7 @@ def test_the_inspect_script_runs_with_nothing_but_python() -> None:
     assert (facts.private_address, facts.python) == ("127.0.0.1", sys.version_info[:2])
     assert platform.release().startswith("{}.{}".format(*facts.linux))
     assert f'"{paths.SPEC}"' in machine_list.INSPECT_SCRIPT
-    assert f'"{ports.NFT}"' in machine_list.INSPECT_SCRIPT
+    assert f'"{firewall.NFT}"' in machine_list.INSPECT_SCRIPT
     assert facts.hostname == socket.gethostname().partition(".")[0].lower()
     assert f'"{paths.BAKED}"' in machine_list.INSPECT_SCRIPT
     assert json.loads(done.stdout)["processor"] in ("x86_64", "aarch64")

@@ -22,9 +22,9 @@ from nodeagent.errors import Secret, UsageError
 from nodeagent.machine.model import Entry, Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.rotate_keys import Rotation
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import PURPOSES, NodeTokens, ServerSecrets
-from nodeagent.spec.worker_requests import EngineRequest, request_id
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import PURPOSES, NodeTokens, ServerSecrets
+from nodeagent.spec.credential_requests import EngineRequest, request_id
 from nodeagent.steps.classic import engine_credentials, engine_port, membership
 from nodeagent.steps.consul import acl
 from nodeagent.steps.engine.engine_state import PendingAction
@@ -49,7 +49,7 @@ NAMES = ("identity", "kernel", "secrets", "dns", "consul", "port", "engine", "qu
 THESE = tuple(step for step in STEPS if step.name in (*NAMES, "access", "signing"))
 SPEC = make_spec(servers=1)
 KEYS = kv_keys.KvKeys(SPEC.key_prefix)
-OTHER = secrets.new(PKI, NOW)  # another cluster
+OTHER = cluster_secrets.new(PKI, NOW)  # another cluster
 MADE_UP = Secret("made up")
 DAY = 86400.0
 
@@ -185,7 +185,7 @@ def test_what_an_engines_token_allows() -> None:
 
 def test_a_worker_keeps_its_key_to_itself() -> None:
     world = cluster()
-    [key] = secrets.pem_blocks(shown(worker(world))[0], "PRIVATE KEY")
+    [key] = cluster_secrets.pem_blocks(shown(worker(world))[0], "PRIVATE KEY")
     middle = key.splitlines()[1]
     assert middle not in "".join(entry.value for entry in world.kv.values())
     assert middle not in "".join(server(world).files.texts.values())
@@ -206,7 +206,7 @@ def test_native_signs_nothing() -> None:
 
 
 def accepted(pem: str, authorities: str, *, as_client: bool, address: str = "10.10.0.21") -> bool:
-    [first, *_] = secrets.pem_blocks(pem, "CERTIFICATE")
+    [first, *_] = cluster_secrets.pem_blocks(pem, "CERTIFICATE")
     store = verification.Store(x509.load_pem_x509_certificates(authorities.encode()))
     now = datetime.datetime.fromtimestamp(NOW + 2000, datetime.timezone.utc)
     policy = verification.PolicyBuilder().store(store).time(now)
@@ -247,7 +247,7 @@ def test_nothing_else_opens_an_engine() -> None:
         "what all workers show to Consul": worker_secrets().certificate.reveal(),
         "what a server shows to Consul": server(world).files.texts[paths.CONSUL_CERTIFICATE],
         "another cluster's": PKI.issue(
-            *secrets.engine_authorities(OTHER, PKI)[0], ("x",), 1e6, NOW, ("10.10.0.21",)
+            *cluster_secrets.engine_authorities(OTHER, PKI)[0], ("x",), 1e6, NOW, ("10.10.0.21",)
         ).reveal(),
     }
     for name, pem in strangers.items():
@@ -255,7 +255,7 @@ def test_nothing_else_opens_an_engine() -> None:
         assert not accepted(pem, authorities, as_client=False), name
         assert not any(
             PKI.is_signed(pem, authority)
-            for authority in secrets.pem_blocks(authorities, "CERTIFICATE")
+            for authority in cluster_secrets.pem_blocks(authorities, "CERTIFICATE")
         )
 
 
@@ -286,8 +286,8 @@ def request(
     **answer: str,
 ) -> EngineRequest:
     request_and_key = PKI.request("x").reveal()
-    [signing_request] = secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")
-    token = secrets.engine_token(secret, node)
+    [signing_request] = cluster_secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")
+    token = cluster_secrets.engine_token(secret, node)
     return EngineRequest(
         id=id_ or request_id(token),
         address=address,
@@ -359,10 +359,10 @@ def proved_by_nobody() -> str:
     """A request with another's key in it: its signature is wrong."""
     request_and_key = PKI.request("x").reveal()
     raw = x509.load_pem_x509_csr(
-        secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")[0].encode()
+        cluster_secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")[0].encode()
     )
     other = x509.load_pem_x509_csr(
-        secrets.pem_blocks(PKI.request("x").reveal(), "CERTIFICATE REQUEST")[0].encode()
+        cluster_secrets.pem_blocks(PKI.request("x").reveal(), "CERTIFICATE REQUEST")[0].encode()
     )
     whole = raw.public_bytes(serialization.Encoding.DER)
     begin = whole.index(raw.tbs_certrequest_bytes)
@@ -376,7 +376,7 @@ def proved_by_nobody() -> str:
 POLICY = "do set Consul's access policy nodeagent-demo-engine-worker22"
 TOKEN = (
     "do set Consul's token for nodeagent engine worker22 "
-    f"{request_id(secrets.engine_token(MADE_UP, 'worker22'))}"
+    f"{request_id(cluster_secrets.engine_token(MADE_UP, 'worker22'))}"
 )
 SIGN = "do sign the certificate of the Engine's port of worker22"
 DONE = "done Engines with a token in Consul: 2"
@@ -637,15 +637,15 @@ def moved_with_a_new_key(world: World) -> None:
 
 
 def with_another_ca(world: World) -> None:
-    text = secrets.for_workers(SPREAD, SPEC, PKI, NOW)
-    worker(world).files.write(paths.SECRETS, secrets.dump(text).reveal(), 0o600)
+    text = cluster_secrets.for_workers(SPREAD, SPEC, PKI, NOW)
+    worker(world).files.write(paths.SECRETS, cluster_secrets.dump(text).reveal(), 0o600)
 
 
 def later_serial(world: World) -> None:
     """It has asked, and then came other secrets: of another purpose."""
     alter(certificate="")(world)
     text = replace(worker_secrets(), serial=4)
-    worker(world).files.write(paths.SECRETS, secrets.dump(text).reveal(), 0o600)
+    worker(world).files.write(paths.SECRETS, cluster_secrets.dump(text).reveal(), 0o600)
 
 
 def answered_with_junk(world: World) -> None:
@@ -654,8 +654,8 @@ def answered_with_junk(world: World) -> None:
 
 def answered_for_another_key(world: World) -> None:
     request_and_key = PKI.request("x").reveal()
-    [text] = secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")
-    authorities = secrets.engine_authorities(server_secrets(), PKI)
+    [text] = cluster_secrets.pem_blocks(request_and_key, "CERTIFICATE REQUEST")
+    authorities = cluster_secrets.engine_authorities(server_secrets(), PKI)
     pem = PKI.sign(*authorities[0], text, ("worker21",), ("10.10.0.21",), 1e8, NOW)
     alter(certificate=pem)(world)
 
@@ -837,7 +837,7 @@ def test_a_key_is_rotated_and_engines_and_managers_know_each_other_at_every_inst
         return
     for name, (certificate, authorities, token) in after.items():
         assert token == before[name][2]
-        assert len(secrets.pem_blocks(authorities, "CERTIFICATE")) == 1
+        assert len(cluster_secrets.pem_blocks(authorities, "CERTIFICATE")) == 1
         assert accepted(
             certificate, authorities, as_client=False, address=world.machines[name].address
         )
@@ -899,7 +899,7 @@ def test_requests_are_read_back_as_they_were_written() -> None:
 
 def test_the_servers_secrets_say_all_and_a_workers_say_nothing_of_these_cas() -> None:
     kept: ServerSecrets = server_secrets()
-    seeds = [seed.reveal() for seed, _ in secrets.engine_authorities(kept, PKI)]
+    seeds = [seed.reveal() for seed, _ in cluster_secrets.engine_authorities(kept, PKI)]
     assert len(seeds) == 1
-    assert seeds[0] not in secrets.dump(worker_secrets()).reveal()
+    assert seeds[0] not in cluster_secrets.dump(worker_secrets()).reveal()
     assert engine_port.read_engine_token(worker(cluster()).host) is not None

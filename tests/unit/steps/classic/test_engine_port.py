@@ -15,8 +15,8 @@ from nodeagent.converge.plan import AnyStep
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import CommandWord, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import NodeTokens, ServerSecrets, engine_authorities
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, engine_authorities
 from nodeagent.steps.classic import engine_port
 from nodeagent.steps.consul import secret_files
 from nodeagent.steps.engine import step as engine
@@ -30,7 +30,7 @@ CLASSIC = "20.10.5+dfsg1"
 STEPS = tuple(
     replace(step, requires=()) for step in (secret_files.STEP, engine_port.STEP, engine.STEP)
 )
-NEW = secrets.new(PKI, NOW)  # another cluster's, or what comes by a rotation
+NEW = cluster_secrets.new(PKI, NOW)  # another cluster's, or what comes by a rotation
 SPREAD = replace(
     server_secrets(),
     rotated={"ca": (server_secrets().cluster_key, NEW.cluster_key)},
@@ -67,7 +67,8 @@ def signed(machine: Machine, kept: ServerSecrets | None = None, address: str = "
     """What servers answer to a worker's request."""
     request_and_key = PKI.request(machine.name).reveal()
     [request], [key] = (
-        secrets.pem_blocks(request_and_key, kind) for kind in ("CERTIFICATE REQUEST", "PRIVATE KEY")
+        cluster_secrets.pem_blocks(request_and_key, kind)
+        for kind in ("CERTIFICATE REQUEST", "PRIVATE KEY")
     )
     authorities = engine_authorities(kept or server_secrets(), PKI)
     certificate = PKI.sign(
@@ -75,7 +76,7 @@ def signed(machine: Machine, kept: ServerSecrets | None = None, address: str = "
         request,
         (machine.name,),
         (address or machine.address,),
-        secrets.ENGINE_CERTIFICATE_LIFETIME_S,
+        cluster_secrets.ENGINE_CERTIFICATE_LIFETIME_S,
         machine.clock.now(),
     )
     return "".join((certificate, key, *(pem for _, pem in authorities)))
@@ -108,8 +109,10 @@ def converged(role: str = "server", **spec: object) -> Machine:
 
 
 def keep(machine: Machine, kept: ServerSecrets) -> None:
-    text = kept if machine.spec.is_server else secrets.for_workers(kept, make_spec(), PKI, NOW)
-    machine.files.write(paths.SECRETS, secrets.dump(text).reveal(), 0o600)
+    text = (
+        kept if machine.spec.is_server else cluster_secrets.for_workers(kept, make_spec(), PKI, NOW)
+    )
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(text).reveal(), 0o600)
 
 
 BEGIN = [
@@ -248,7 +251,9 @@ def of_another_cluster(machine: Machine) -> None:
 
 
 def without_its_key(machine: Machine) -> None:
-    [text] = secrets.pem_blocks(machine.files.texts[paths.ENGINE_CERTIFICATE], "CERTIFICATE")
+    [text] = cluster_secrets.pem_blocks(
+        machine.files.texts[paths.ENGINE_CERTIFICATE], "CERTIFICATE"
+    )
     machine.files.write(paths.ENGINE_CERTIFICATE, text, 0o600)
 
 
@@ -256,8 +261,8 @@ def with_anothers_key(machine: Machine) -> None:
     text = machine.files.texts[paths.ENGINE_CERTIFICATE]
     other = PKI.request("x").reveal()
     [certificate], [key] = (
-        secrets.pem_blocks(text, "CERTIFICATE"),
-        secrets.pem_blocks(other, "PRIVATE KEY"),
+        cluster_secrets.pem_blocks(text, "CERTIFICATE"),
+        cluster_secrets.pem_blocks(other, "PRIVATE KEY"),
     )
     machine.files.write(paths.ENGINE_CERTIFICATE, certificate + key, 0o600)
 

@@ -19,10 +19,10 @@ from nodeagent.errors import HostError, Secret
 from nodeagent.machine.consul_protocol import ConsulAgent
 from nodeagent.machine.model import ContainerState, Entry, Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import NodeTokens, ServerSecrets
-from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
-from nodeagent.steps.consul import acl, token_requests
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
+from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
+from nodeagent.steps.consul import acl, select_token_requests
 from nodeagent.steps.records import kv_keys, swarm_record
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
@@ -40,7 +40,7 @@ from tests.unit.fakes import (
 SPEC = make_spec(servers=1)
 KEYS = kv_keys.KvKeys(SPEC.key_prefix)
 GENERATION = worker_secrets().generation
-OTHER = secrets.new(PKI, NOW)  # another cluster
+OTHER = cluster_secrets.new(PKI, NOW)  # another cluster
 TOKEN = Secret("6f1b9f0e-2d1c-4c55-9d64-0d7a3b1f2a11")
 ID = request_id(TOKEN)
 POLICY = "do set Consul's access policy nodeagent-demo-node-worker22"
@@ -205,12 +205,12 @@ def rotate_tokens(world: World) -> ServerSecrets:
         serial=1,
     )
     machine = server(world)
-    machine.files.write(paths.SECRETS, secrets.dump(kept).reveal(), 0o600)
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(kept).reveal(), 0o600)
     cycle(machine)
     return kept
 
 
-NEXT = secrets.token_generation(PKI, OTHER.cluster_key)
+NEXT = cluster_secrets.token_generation(PKI, OTHER.cluster_key)
 
 
 def for_the_next_generation(world: World) -> None:
@@ -381,14 +381,14 @@ def test_a_request_is_left_to_consuls_leader_but_not_for_long(
     left = cycle(follower)
     assert (left.is_ready, left.is_pending) == (True, True)
     assert "do admit worker22" not in plan(follower)
-    follower.host.clock.wait(token_requests.LEADER_GRACE_S)
+    follower.host.clock.wait(select_token_requests.LEADER_GRACE_S)
     assert "do admit worker22" in plan(follower)
     ask(world, "server11")
     assert "do admit worker22" not in plan(follower), "the leader has more to do now"
-    follower.host.clock.wait(token_requests.LEADER_GRACE_PER_REQUEST_S)
+    follower.host.clock.wait(select_token_requests.LEADER_GRACE_PER_REQUEST_S)
     assert "do admit worker22" in plan(follower), "a later one does not begin the wait anew"
-    monkeypatch.setattr(token_requests, "LEADER_GRACE_PER_REQUEST_S", 3600.0)
-    follower.host.clock.wait(token_requests.MAX_LEADER_GRACE_S)
+    monkeypatch.setattr(select_token_requests, "LEADER_GRACE_PER_REQUEST_S", 3600.0)
+    follower.host.clock.wait(select_token_requests.MAX_LEADER_GRACE_S)
     assert "do admit worker22" in plan(follower), "however many there are"
 
 
@@ -401,18 +401,18 @@ def newer(serial: int = 3) -> ServerSecrets:
 
 def test_newer_secrets_in_consul_replace_those_here() -> None:
     world = cluster()
-    put(world, KEYS.server_secrets, secrets.dump(newer()).reveal())
-    text = secrets.dump(secrets.for_workers(newer(), SPEC, PKI, NOW)).reveal()
+    put(world, KEYS.server_secrets, cluster_secrets.dump(newer()).reveal())
+    text = cluster_secrets.dump(cluster_secrets.for_workers(newer(), SPEC, PKI, NOW)).reveal()
     put(world, KEYS.worker_secrets, text)
     for machine, expected in (
-        (server(world), secrets.dump(newer()).reveal()),
+        (server(world), cluster_secrets.dump(newer()).reveal()),
         (world.machines["worker21"], text),
     ):
         next_plan = acl.diff(machine.spec, acl.observe(machine.spec, machine.host))
         assert plan_lines(next_plan) == ["do write /etc/nodeagent/secrets.json"]
         next_plan.changes[0].apply(machine.host)
-        kept = secrets.parse(machine.files.texts[paths.SECRETS], "", machine.spec.role, PKI)
-        assert kept == secrets.parse(expected, "", machine.spec.role, PKI)
+        kept = cluster_secrets.parse(machine.files.texts[paths.SECRETS], "", machine.spec.role, PKI)
+        assert kept == cluster_secrets.parse(expected, "", machine.spec.role, PKI)
         assert machine.files.modes[paths.SECRETS] == 0o600
 
 
@@ -420,14 +420,14 @@ def test_newer_secrets_in_consul_replace_those_here() -> None:
 def test_older_secrets_in_consul_are_none_of_ours(serial: int) -> None:
     world = cluster()
     machine = server(world)
-    machine.files.write(paths.SECRETS, secrets.dump(newer(2)).reveal(), 0o600)
-    put(world, KEYS.server_secrets, secrets.dump(newer(serial)).reveal())
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(newer(2)).reveal(), 0o600)
+    put(world, KEYS.server_secrets, cluster_secrets.dump(newer(serial)).reveal())
     assert acl.observe(SPEC, machine.host).newer_secrets is None
 
 
 @pytest.mark.parametrize(
     "text",
-    ["", "junk", "{}", secrets.dump(worker_secrets()).reveal()],
+    ["", "junk", "{}", cluster_secrets.dump(worker_secrets()).reveal()],
     ids=["empty", "junk", "nothing", "a-workers"],
 )
 def test_secrets_in_consul_that_cannot_be_read_block_and_are_not_shown(text: str) -> None:
@@ -450,8 +450,8 @@ REPORT = "do report that this node uses the cluster's secrets no. 3"
 
 def with_newer(world: World) -> Machine:
     machine = server(world)
-    put(world, KEYS.server_secrets, secrets.dump(newer()).reveal())
-    machine.files.write(paths.SECRETS, secrets.dump(newer()).reveal(), 0o600)
+    put(world, KEYS.server_secrets, cluster_secrets.dump(newer()).reveal())
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(newer()).reveal(), 0o600)
     return machine
 
 
@@ -466,7 +466,7 @@ def test_what_is_new_is_used_before_it_is_published_and_reported() -> None:
     machine = with_newer(world)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
     shown = json.loads(machine.files.texts[paths.CONSUL_TOKENS])
-    token = secrets.derive_keys(newer(), PKI).server_token
+    token = cluster_secrets.derive_keys(newer(), PKI).server_token
     assert token is not None
     # What the secrets step writes; the reload has still to come.
     machine.files.write(paths.CONSUL_RELOAD_PENDING, "", 0o600)
@@ -483,7 +483,7 @@ def test_what_is_new_is_used_before_it_is_published_and_reported() -> None:
     assert plan(machine) == [REPORT], "killed between the two"
     second.apply(machine.host)
     assert plan(machine)[0].startswith("done ")
-    published = secrets.parse(world.kv[KEYS.worker_secrets].value, "", "worker", PKI)
+    published = cluster_secrets.parse(world.kv[KEYS.worker_secrets].value, "", "worker", PKI)
     assert published.serial == 3
     assert world.kv[KEYS.applied_secrets("server11")].value == "3"
 
@@ -691,7 +691,7 @@ def test_a_worker_is_no_manager_of_the_swarm_to_others() -> None:
 def test_a_workers_files_hold_no_key_with_which_more_could_be_had() -> None:
     machine = cluster().machines["worker21"]
     texts = "".join(machine.files.texts.values())
-    keys = secrets.derive_keys(server_secrets(), PKI)
+    keys = cluster_secrets.derive_keys(server_secrets(), PKI)
     assert keys.server_token is not None
     for secret in (server_secrets().cluster_key, keys.server_token):
         assert secret.reveal() not in texts

@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
-from nodeagent.converge.consul_changes import recorded_archive
+from nodeagent.converge.consul_binary_changes import recorded_archive
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import HostError
 from nodeagent.steps.consul import step as consul

@@ -13,7 +13,7 @@ from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import Secret
-from nodeagent.spec.secrets import (
+from nodeagent.spec.cluster_secrets import (
     DerivedKeys,
     NodeTokens,
     ServerSecrets,

@@ -9,14 +9,13 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.errors import HostError, SpecError
-from nodeagent.features.ports import cluster_ports
-from nodeagent.features.ports import step as ports
-from nodeagent.features.ports.knocking import PortKnocker
+from nodeagent.features.ports import cluster_firewall, firewall
+from nodeagent.features.ports.firewall_knocking import PortKnocker
 from nodeagent.machine import records
-from nodeagent.machine.adapters.port_knock import payload
+from nodeagent.machine.adapters.firewall_knock import payload
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.operations.provision import cloud_config
-from nodeagent.spec import secrets, spec
+from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Agent, Ports, Restore, Role
 from nodeagent.steps.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.steps.records.kv_keys import KvKeys
@@ -31,7 +30,7 @@ ALL = {"10.10.0.11", "10.10.0.12", "10.10.0.13", "10.10.0.21"}
 def closing(machine: Machine) -> Machine:
     machine.spec = replace(machine.spec, ports=CLOSED)
     machine.systemd.units[paths.PORTS_UNIT] = Unit("loaded", "inactive", "", "disabled")
-    machine.files.write(ports.NFT, "", 0o755)
+    machine.files.write(firewall.NFT, "", 0o755)
     return machine
 
 
@@ -52,7 +51,7 @@ def knocked_at(machine: Machine) -> set[str]:
 
 def test_an_upgrade_closes_nothing() -> None:
     worker = ready_cluster().machines["worker21"]
-    assert ports.observe(worker.spec, worker.host) is None
+    assert firewall.observe(worker.spec, worker.host) is None
 
 
 def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is() -> None:
@@ -60,11 +59,11 @@ def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is()
     worker = closing(world.machines["worker21"])
     stop_consul(world.machines["server13"])
     converge(world, worker)
-    assert cluster_ports.recorded_members(worker.host) == ALL
-    assert "chain published" not in (worker.files.read(ports.RULES) or "")
-    assert worker.files.is_private(ports.RULES)
+    assert cluster_firewall.recorded_members(worker.host) == ALL
+    assert "chain published" not in (worker.files.read(firewall.RULES) or "")
+    assert worker.files.is_private(firewall.RULES)
     stop_consul(worker)
-    assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
+    assert firewall.diff(worker.spec, firewall.observe(worker.spec, worker.host)).is_done
     assert knocked_at(worker) == ALL
 
 
@@ -72,16 +71,16 @@ def test_a_node_that_runs_closes_nothing_before_it_knows_the_others() -> None:
     worker = closing(ready_cluster().machines["worker21"])
     stop_consul(worker)
     with pytest.raises(HostError, match="Consul has no leader"):
-        ports.observe(worker.spec, worker.host)
+        firewall.observe(worker.spec, worker.host)
 
 
 def test_a_new_node_begins_with_the_servers_and_forgets_one_that_is_no_member() -> None:
     world = ready_cluster()
     new = closing(world.machine(make_spec("worker", join="[10.10.0.11, 10.10.0.99]"), "10.10.0.22"))
-    members = cluster_ports.observe(new.spec, new.host).members
+    members = cluster_firewall.observe(new.spec, new.host).members
     assert members == {"10.10.0.11", "10.10.0.22", "10.10.0.99"}
     converge(world, *world.machines.values())
-    assert cluster_ports.recorded_members(new.host) == {*ALL, "10.10.0.22"}
+    assert cluster_firewall.recorded_members(new.host) == {*ALL, "10.10.0.22"}
 
 
 def test_servers_are_knocked_at_by_their_names() -> None:
@@ -110,13 +109,13 @@ def test_a_knock_is_good_for_one_node_and_one_key() -> None:
 
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_user_data_knocks_with_the_gossip_key_which_only_root_reads(role: Role) -> None:
-    keys = secrets.new(PKI, 0)
+    keys = cluster_secrets.new(PKI, 0)
     cluster = replace(make_spec(), ports=CLOSED, agent=Agent(sha256="a" * 64))
     text = cloud_config.secrets_text(cluster, role, keys, PKI, 0)
     script = cloud_config.staged_files(cluster, role, text)[-1]
-    assert f"\n{secrets.derive_keys(keys, PKI).gossip[0].reveal()}\n" in script.text
+    assert f"\n{cluster_secrets.derive_keys(keys, PKI).gossip[0].reveal()}\n" in script.text
     assert script.mode == 0o700
-    assert "port_knock" not in cloud_config.render(replace(cluster, ports=Ports()), role, text)
+    assert "firewall_knock" not in cloud_config.render(replace(cluster, ports=Ports()), role, text)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.steps.node.resolv_conf import is_resolved_configured, parse_nameservers
+from nodeagent.steps.node.parse_resolv_conf import is_resolved_configured, parse_nameservers
 
 
 @pytest.mark.parametrize(

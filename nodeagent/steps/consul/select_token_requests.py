@@ -17,11 +17,11 @@ from nodeagent.converge.grace_period import GracePeriod
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Entries, Member
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import node_address
-from nodeagent.spec.secrets import ServerSecrets
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.credential_requests import ADMITTED, TokenRequest
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.worker_requests import ADMITTED, TokenRequest
 from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
 # For how long a request is left to the leader, whose agent may be stopped or paused.
@@ -67,7 +67,9 @@ def observe(
     unsealed = [
         replace(
             request,
-            unsealed_secret=secrets.unseal(server_secrets, request.content.sealed, host.pki),
+            unsealed_secret=cluster_secrets.unseal(
+                server_secrets, request.content.sealed, host.pki
+            ),
         )
         for request in found
     ]

@@ -32,11 +32,11 @@ from nodeagent.machine import systemd_run
 from nodeagent.machine.protocols import Host
 from nodeagent.operations.leave import departure_state
 from nodeagent.operations.provision import host_firewall
-from nodeagent.spec import secrets, spec
+from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_config
-from nodeagent.steps.node import node_spec
+from nodeagent.steps.node import resolve_spec
 from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ def losses(host: Host) -> dict[str, str]:
         )
         options[reason] = "--force"
     secrets_text = host.files.read(paths.SECRETS) or ""
-    if secrets.has_cluster_key(secrets_text):
+    if cluster_secrets.has_cluster_key(secrets_text):
         reason = f"{paths.SECRETS} may be the last copy of the cluster's key: keep one elsewhere"
         options[reason] = "--drop-secrets"
     return options
@@ -125,7 +125,7 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
     if spec_text is not None:
         written = spec.parse(spec_text, str(paths.SPEC), Spec)
         # Consul has been removed by now, so it does not matter what ran it.
-        node = departure_state.as_native_spec(NodeSpec(node_spec.with_address(written, host)))
+        node = departure_state.as_native_spec(NodeSpec(resolve_spec.with_address(written, host)))
         node = replace(node, updates=spec.Updates())  # there are no servers to assign update slots
         cycle = undo_steps(node, host, STEPS, progress, apply)
     if cycle.is_ready:

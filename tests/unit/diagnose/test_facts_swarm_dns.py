@@ -9,8 +9,8 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.service_dns import _DESIRED_RUNNING, UNKNOWN_TASKS
 from nodeagent.diagnose.facts.swarm import ENGINE
+from nodeagent.diagnose.facts.swarm_dns import _DESIRED_RUNNING, UNKNOWN_TASKS
 from nodeagent.machine.probe_protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_facts_swarm import INFO, NODE

@@ -17,8 +17,8 @@ import dns.rrset
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters import dns_relay
-from nodeagent.machine.adapters.dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
+from nodeagent.machine.adapters import external_dns_relay
+from nodeagent.machine.adapters.external_dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
 from tests.contract.clients import WAIT_S, addresses, bind_both, connect, creep
 
 HERE = "127.0.0.1"
@@ -164,7 +164,7 @@ def test_queries_that_never_end_keep_nobody_waiting(
 def test_a_question_has_to_end_in_time(
     consul: tuple[str, int], port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dns_relay, "QUERY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(external_dns_relay, "QUERY_TIMEOUT_S", 0.5)
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     with connect(port, CLIENT, b"\1\0") as connection:  # so 256 bytes are to come
@@ -225,7 +225,7 @@ def test_what_is_no_question_is_neither_answered_nor_passed_on(
     ],
 )
 def test_a_client_is_one_machine(networks: list[str], address: str, *, is_client: bool) -> None:
-    assert dns_relay.is_host_in_networks(networks, address) == is_client
+    assert external_dns_relay.is_host_in_networks(networks, address) == is_client
 
 
 @pytest.mark.parametrize("by_tcp", [False, True], ids=["udp", "tcp"])

@@ -10,7 +10,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.cycle import run_cycle, undo_steps
 from nodeagent.errors import SpecError
-from nodeagent.features.ports import step as ports
+from nodeagent.features.ports import firewall
 from nodeagent.machine.model import Unit
 from nodeagent.spec import spec
 from nodeagent.spec.spec import Ports
@@ -33,10 +33,10 @@ def test_without_nft_no_task_comes_to_the_node() -> None:
 @pytest.mark.parametrize("trigger", ["spec", "reset"])
 def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: str) -> None:
     worker = worker_with(Ports(public=("80",)))
-    worker.files.write(ports.NFT, "", 0o755)
+    worker.files.write(firewall.NFT, "", 0o755)
     before = set(worker.files.texts)
     converge(worker.world, worker)
-    rules = worker.files.read(ports.RULES) or ""
+    rules = worker.files.read(firewall.RULES) or ""
     assert "ip saddr { 10.10.0.11, 10.10.0.12, 10.10.0.13, 10.10.0.21 } accept" in rules
     assert worker.systemd.unit(paths.PORTS_UNIT).enabled == "enabled"
 
@@ -44,20 +44,22 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: s
     worker.end_consul()
     worker.files.remove(paths.CONSUL_NO_RESTART_DROP_IN)
     assert not worker.consul_is_up
-    assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
+    assert firewall.diff(worker.spec, firewall.observe(worker.spec, worker.host)).is_done
 
     if trigger == "reset":
-        assert undo_steps(worker.spec, worker.host, [ports.STEP], lambda _: None).is_ready
+        assert undo_steps(worker.spec, worker.host, [firewall.STEP], lambda _: None).is_ready
     else:
-        step = replace(ports.STEP, requires=())
+        step = replace(firewall.STEP, requires=())
         without = replace(worker.spec, ports=Ports())
         assert run_cycle(without, worker.host, [step], lambda _: None).is_ready
     assert set(worker.files.texts) == before
 
 
 def test_an_uplink_that_is_called_like_a_bridge_of_the_engines_is_not_trusted() -> None:
-    state = ports.PortsState({}, other_bridges=("br-lan",))
-    assert 'iifname "br-*" iifname != { "br-lan" } accept' in ports.rules(Ports(public=()), state)
+    state = firewall.PortsState({}, other_bridges=("br-lan",))
+    assert 'iifname "br-*" iifname != { "br-lan" } accept' in firewall.rules(
+        Ports(public=()), state
+    )
 
 
 def parsed(section: object) -> Ports:
@@ -69,7 +71,7 @@ def test_ports_as_people_write_them() -> None:
     assert parsed({"public": 80}) == Ports(public=("80",))
     assert parsed({"public": []}) == Ports(public=())
     section = parsed({"public": [443, "53/udp", "8000-8100/tcp"], "networks": "2001:db8::/32"})
-    rules = ports.rules(section, ports.PortsState({}))
+    rules = firewall.rules(section, firewall.PortsState({}))
     assert [line.split()[2::4] for line in rules.splitlines() if "proto-dst" in line] == [
         *(["tcp", "443"], ["udp", "443"]),
         *(["udp", "53"], ["tcp", "8000-8100"]),

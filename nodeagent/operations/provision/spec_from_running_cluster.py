@@ -11,7 +11,7 @@ import dataclasses
 import ipaddress
 
 from nodeagent import paths
-from nodeagent.converge.consul_changes import PullArchive, recorded_archive, store_archive
+from nodeagent.converge.consul_binary_changes import PullArchive, recorded_archive, store_archive
 from nodeagent.errors import UsageError
 from nodeagent.machine.protocols import Host, Web
 from nodeagent.spec import spec

@@ -1,7 +1,7 @@
 """Firewall rules that open the ports of Consul, the Swarm and the agent to nodes only.
 
 They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and for ten
-minutes any machine that has knocked with the gossip key (machine/adapters/port_knock.py). The
+minutes any machine that has knocked with the gossip key (machine/adapters/firewall_knock.py). The
 kernel itself checks a knock, so new machines also get in while the agent is stopped. The step
 `ports` writes these rules; docs/decisions/0025 has the reasons.
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret, SpecError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 
@@ -88,15 +88,15 @@ def recorded_members(host: Host) -> set[str]:
 def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
     """Return the gossip keys; raises HostError, for which the step `secrets` has the fix."""
     try:
-        node_secrets = secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
+        node_secrets = cluster_secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
     except SpecError as error:
         raise HostError("read", paths.SECRETS, error.message) from error
-    return secrets.derive_keys(node_secrets, host.pki).gossip
+    return cluster_secrets.derive_keys(node_secrets, host.pki).gossip
 
 
 def rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
     """Return the lines for the nftables table. Nodes use IPv4, so all of IPv6 is dropped."""
-    from nodeagent.machine.adapters.port_knock import PAYLOAD_BYTES, payload
+    from nodeagent.machine.adapters.firewall_knock import PAYLOAD_BYTES, payload
 
     chain = ["type filter hook input priority -11"]
     for key in senders.keys:

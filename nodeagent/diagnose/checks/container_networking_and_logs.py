@@ -48,7 +48,7 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import find_step
-from nodeagent.machine.dockerd_flags import NETWORK_DB
+from nodeagent.machine.dockerd_cli import NETWORK_DB
 from nodeagent.spec import engine_options
 
 CRASH_LOOP_RESTARTS = 4  # fewer may be a coincidence

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm_services import SwarmTask

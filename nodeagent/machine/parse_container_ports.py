@@ -13,7 +13,7 @@ from threading import Event
 from typing import Protocol
 
 from nodeagent.machine import json_text
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject
 
 CONFIG_FILE = "config.v2.json"  # in <data-root>/containers/<id>/

@@ -4,7 +4,7 @@ The Engine forwards published ports past any firewall of the machine (moby #2205
 nftables tables drop the unwanted packets, whatever other tables accept. They open nothing.
 `nodeagent-ports.service` loads them before the Engine starts, without the agent;
 docs/decisions/0025 has the reasons. The same tables close the cluster's own ports
-(cluster_ports.py). If the spec asks for neither, none of the files exists.
+(cluster_firewall.py). If the spec asks for neither, none of the files exists.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from nodeagent.converge.changes import (
 from nodeagent.converge.pending_reload import PendingReload
 from nodeagent.converge.plan import Plan, Step, block, change, done
 from nodeagent.errors import HostError, Secret
-from nodeagent.features.ports import cluster_ports
-from nodeagent.features.ports.cluster_ports import IPV4
+from nodeagent.features.ports import cluster_firewall
+from nodeagent.features.ports.cluster_firewall import IPV4
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import interface_with_address, node_address
 from nodeagent.spec.spec import NodeSpec, Ports
-from nodeagent.steps.node import service_prerequisites
+from nodeagent.steps.node import ensure_unit_and_image
 
 NFT = Path("/usr/sbin/nft")
-RULES = cluster_ports.RULES
+RULES = cluster_firewall.RULES
 _SCRIPT = paths.PORTS / "tables.sh"
 _UNIT = paths.UNITS / paths.PORTS_UNIT
 _DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
@@ -66,7 +66,7 @@ class PortsState:
     interface: str = ""  # with the cluster address
     nodes: frozenset[str] = frozenset()  # the cluster's addresses
     other_bridges: tuple[str, ...] = ()  # named like the Engine's, but leading to other machines
-    senders: cluster_ports.AllowedSenders | None = None  # where the cluster's ports are closed
+    senders: cluster_firewall.AllowedSenders | None = None  # where the cluster's ports are closed
 
 
 def needs_rules(ports: Ports) -> bool:
@@ -79,7 +79,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
     if not (needs_rules(spec.ports) or pending_restart.is_pending or host.files.exists(_SCRIPT)):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
-    unit, journal = service_prerequisites.observe_unit(paths.PORTS_UNIT, host)
+    unit, journal = ensure_unit_and_image.observe_unit(paths.PORTS_UNIT, host)
     if not needs_rules(spec.ports):
         return PortsState(files, pending_restart, unit)
     interfaces = host.network.interfaces()
@@ -94,7 +94,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
         interface=interface_with_address(node_address(spec, host), interfaces),
         nodes=_node_addresses(host, files[RULES] or ""),
         other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
-        senders=cluster_ports.observe(spec, host) if spec.ports.is_cluster_closed else None,
+        senders=cluster_firewall.observe(spec, host) if spec.ports.is_cluster_closed else None,
     )
 
 
@@ -133,7 +133,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     summary = describe_access(spec.ports)
     if state.senders is not None:
         summary += f"; {CLOSED_MESSAGE}"
-    return service_prerequisites.ensure_running(
+    return ensure_unit_and_image.ensure_running(
         paths.PORTS_UNIT, state.unit, state.journal
     ) or done(summary)
 
@@ -191,7 +191,7 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
     if spec.ports.public is not None:
         text += rules(spec.ports, state)
     if state.senders is not None:
-        text += "".join(f"{line}\n" for line in cluster_ports.rules(spec, state.senders))
+        text += "".join(f"{line}\n" for line in cluster_firewall.rules(spec, state.senders))
     return text
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError, Secret
-from nodeagent.features.ports import cluster_ports
+from nodeagent.features.ports import cluster_firewall
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec, server_names
@@ -46,7 +46,7 @@ class PortKnocker:
             self._targets = ((), ())
             return
         try:
-            targets = (cluster_ports.gossip_keys(spec, self.host), self._known_addresses(spec))
+            targets = (cluster_firewall.gossip_keys(spec, self.host), self._known_addresses(spec))
         except HostError as error:
             log.debug("%s", error)
             return
@@ -58,7 +58,7 @@ class PortKnocker:
             self._thread.start()
 
     def _known_addresses(self, spec: Spec) -> tuple[str, ...]:
-        addresses = cluster_ports.recorded_members(self.host)
+        addresses = cluster_firewall.recorded_members(self.host)
         for entry in server_names(spec.join):
             addresses.update(self.host.resolver.addresses(entry) if is_dns_name(entry) else [entry])
         if spec.is_server and spec.restore.sha256:
@@ -74,7 +74,7 @@ class PortKnocker:
             return []
         missing = restored.unassigned if restored else ()
         addresses = [node.address for node in missing if not node.is_server]
-        return list(filter(cluster_ports.IPV4.fullmatch, addresses))
+        return list(filter(cluster_firewall.IPV4.fullmatch, addresses))
 
     def _knock_forever(self) -> None:
         while True:

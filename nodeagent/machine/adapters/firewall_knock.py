@@ -6,7 +6,7 @@ been given the address of a former node learns nothing that another node accepts
 A new machine has to knock before it can fetch nodeagent, so user-data has this file too, and runs
 it with Python 3.9 or newer and only the standard library:
 
-    python3 port_knock.py PARENT_PID PORT SERVER… <KEY
+    python3 firewall_knock.py PARENT_PID PORT SERVER… <KEY
 """
 
 from __future__ import annotations

@@ -13,15 +13,15 @@ from typing import Any
 import pytest
 
 from nodeagent.errors import Exit, Secret, SpecError
-from nodeagent.spec import secrets
-from nodeagent.spec.secrets import NodeTokens, ServerSecrets, WorkerSecrets
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
+from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
 from nodeagent.spec.spec import Role
-from nodeagent.spec.worker_requests import ADMITTED, TokenRequest, request_id
 from tests.unit.fakes import NOW, PKI, make_spec, server_secrets, worker_secrets
 
 SERVER, WORKER = server_secrets(), worker_secrets()
 SPEC = make_spec()
-OTHER = secrets.new(PKI, NOW)  # another cluster
+OTHER = cluster_secrets.new(PKI, NOW)  # another cluster
 NEW = OTHER.cluster_key
 NEW_CA = OTHER.authorities[0]
 Data = dict[str, Any]
@@ -32,7 +32,7 @@ MADE_FOR_WORKERS = (
 )
 
 
-def rotating(purpose: secrets.Purpose, phase: str) -> ServerSecrets:
+def rotating(purpose: cluster_secrets.Purpose, phase: str) -> ServerSecrets:
     """The servers' secrets in one phase of a rotation."""
     seeds = (SERVER.cluster_key, NEW) if phase == "spread" else (NEW, SERVER.cluster_key)
     authorities: tuple[str, ...] = (SERVER.authorities[0], NEW_CA)
@@ -53,7 +53,7 @@ def rotating(purpose: secrets.Purpose, phase: str) -> ServerSecrets:
 ROTATED = replace(SERVER, rotated={"gossip": (NEW,), "tokens": (NEW,)}, serial=6)
 PHASES = [
     pytest.param(rotating(purpose, phase), id=f"{purpose}-{phase}")
-    for purpose in secrets.PURPOSES
+    for purpose in cluster_secrets.PURPOSES
     for phase in ("spread", "switched")
 ]
 
@@ -65,20 +65,22 @@ PHASES = [
     "kept", [pytest.param(SERVER, id="new"), pytest.param(ROTATED, id="rotated"), *PHASES]
 )
 def test_a_servers_file_is_read_back(kept: ServerSecrets) -> None:
-    assert secrets.parse(secrets.dump(kept).reveal(), "s.json", "server", PKI) == kept
+    assert (
+        cluster_secrets.parse(cluster_secrets.dump(kept).reveal(), "s.json", "server", PKI) == kept
+    )
 
 
 @pytest.mark.parametrize(
     "kept", [pytest.param(SERVER, id="new"), pytest.param(ROTATED, id="rotated"), *PHASES]
 )
 def test_a_workers_file_is_read_back_and_holds_no_key_of_the_cluster(kept: ServerSecrets) -> None:
-    for_worker = secrets.for_workers(kept, SPEC, PKI, NOW)
-    text = secrets.dump(for_worker).reveal()
-    assert secrets.parse(text, "s.json", "worker", PKI) == for_worker
+    for_worker = cluster_secrets.for_workers(kept, SPEC, PKI, NOW)
+    text = cluster_secrets.dump(for_worker).reveal()
+    assert cluster_secrets.parse(text, "s.json", "worker", PKI) == for_worker
     assert for_worker.serial == kept.serial
-    keys = secrets.derive_keys(kept, PKI)
+    keys = cluster_secrets.derive_keys(kept, PKI)
     assert keys.server_token is not None
-    seeds = [seed for purpose in secrets.PURPOSES for seed in kept.seeds(purpose)]
+    seeds = [seed for purpose in cluster_secrets.PURPOSES for seed in kept.seeds(purpose)]
     for key in (kept.cluster_key, *seeds, keys.server_token):
         assert key.reveal() not in text
     assert for_worker.authorities == kept.authorities
@@ -86,8 +88,10 @@ def test_a_workers_file_is_read_back_and_holds_no_key_of_the_cluster(kept: Serve
 
 def test_a_new_cluster_has_one_key_for_everything() -> None:
     assert (SERVER.serial, SERVER.rotated, SERVER.phase) == (0, {}, "")
-    assert {SERVER.seeds(purpose) for purpose in secrets.PURPOSES} == {(SERVER.cluster_key,)}
-    assert secrets.new(PKI, NOW).cluster_key != secrets.new(PKI, NOW).cluster_key
+    assert {SERVER.seeds(purpose) for purpose in cluster_secrets.PURPOSES} == {
+        (SERVER.cluster_key,)
+    }
+    assert cluster_secrets.new(PKI, NOW).cluster_key != cluster_secrets.new(PKI, NOW).cluster_key
 
 
 # -- which key is in use when
@@ -102,20 +106,22 @@ def test_a_new_cluster_has_one_key_for_everything() -> None:
 )
 def test_keys_in_each_phase(phase: str, gossip: list[str], token: str, newest: str) -> None:
     seeds = {"old": SERVER.cluster_key, "new": NEW}
-    gossip_keys = secrets.derive_keys(rotating("gossip", phase), PKI).gossip
-    assert list(gossip_keys) == [secrets.gossip_key(PKI, seeds[position]) for position in gossip]
+    gossip_keys = cluster_secrets.derive_keys(rotating("gossip", phase), PKI).gossip
+    assert list(gossip_keys) == [
+        cluster_secrets.gossip_key(PKI, seeds[position]) for position in gossip
+    ]
     kept = rotating("tokens", phase)
-    keys = secrets.derive_keys(kept, PKI)
-    assert keys.server_token == secrets.derive_token(PKI, seeds[token], "server token")
-    assert keys.enrolment == secrets.derive_token(PKI, seeds[newest], "enrolment token")
-    assert keys.generation == secrets.token_generation(PKI, seeds[newest])
-    worker = secrets.for_workers(kept, SPEC, PKI, NOW)
-    assert secrets.derive_keys(worker, PKI) == replace(keys, server_token=None)
+    keys = cluster_secrets.derive_keys(kept, PKI)
+    assert keys.server_token == cluster_secrets.derive_token(PKI, seeds[token], "server token")
+    assert keys.enrolment == cluster_secrets.derive_token(PKI, seeds[newest], "enrolment token")
+    assert keys.generation == cluster_secrets.token_generation(PKI, seeds[newest])
+    worker = cluster_secrets.for_workers(kept, SPEC, PKI, NOW)
+    assert cluster_secrets.derive_keys(worker, PKI) == replace(keys, server_token=None)
 
 
 def test_a_workers_certificate_is_by_the_ca_in_use() -> None:
     for phase, authority in (("spread", SERVER.authorities[0]), ("switched", NEW_CA)):
-        for_worker = secrets.for_workers(rotating("ca", phase), SPEC, PKI, NOW)
+        for_worker = cluster_secrets.for_workers(rotating("ca", phase), SPEC, PKI, NOW)
         assert PKI.is_signed(for_worker.certificate.reveal(), authority)
         assert PKI.certificates(for_worker.certificate.reveal())[0].names == ("worker.dc1.consul",)
 
@@ -124,11 +130,11 @@ def test_a_workers_certificate_is_by_the_ca_in_use() -> None:
 
 
 def server_file(**changes: object) -> str:
-    return changed(secrets.dump(SERVER), changes)
+    return changed(cluster_secrets.dump(SERVER), changes)
 
 
 def worker_file(**changes: object) -> str:
-    return changed(secrets.dump(WORKER), changes)
+    return changed(cluster_secrets.dump(WORKER), changes)
 
 
 def changed(good: Secret, changes: dict[str, object]) -> str:
@@ -150,7 +156,7 @@ def values_of(text: str) -> Iterator[str]:
 def error_message(text: str, role: Role) -> str:
     """The one message about what is wrong, which shows nothing of the file."""
     with pytest.raises(SpecError) as caught:
-        secrets.parse(text, "s.json", role, PKI)
+        cluster_secrets.parse(text, "s.json", role, PKI)
     assert caught.value.exit_code == Exit.BAD_SPEC
     assert len(caught.value.problems) == 1
     message = str(caught.value)
@@ -170,7 +176,7 @@ WRONG_SERVER = [
     pytest.param("NaN", f"s.json: holds NaN, which is not JSON ({MADE})", id="not-a-number"),
     pytest.param("{}", f"s.json: cluster_key: is missing ({MADE})", id="an-empty-object"),
     pytest.param(
-        secrets.dump(WORKER).reveal(),
+        cluster_secrets.dump(WORKER).reveal(),
         "s.json: holds a worker's secrets (a server needs the cluster key)",
         id="a-workers-file",
     ),
@@ -299,34 +305,38 @@ WRONG_SERVER = [
         id="a-rotation-without-its-keys",
     ),
     pytest.param(
-        changed(secrets.dump(rotating("tokens", "spread")), {"rotating": "gossip"}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"rotating": "gossip"}),
         f"s.json: rotated: does not fit rotating and phase ({MADE})",
         id="the-rotation-of-something-else",
     ),
     pytest.param(
-        changed(secrets.dump(rotating("tokens", "spread")), {"phase": CANARY}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": CANARY}),
         f"s.json: rotated: does not fit rotating and phase ({MADE})",
         id="no-such-phase",
     ),
     pytest.param(
-        changed(secrets.dump(rotating("tokens", "spread")), {"phase": None}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": None}),
         f"s.json: rotated: does not fit rotating and phase ({MADE})",
         id="a-rotation-in-no-phase",
     ),
     pytest.param(
-        changed(secrets.dump(rotating("tokens", "spread")), {"phase": 7}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": 7}),
         f"s.json: phase: is not a text ({MADE})",
         id="a-number-for-a-phase",
     ),
     pytest.param(
         changed(
-            secrets.dump(rotating("ca", "spread")), {"authorities": [NEW_CA, *SERVER.authorities]}
+            cluster_secrets.dump(rotating("ca", "spread")),
+            {"authorities": [NEW_CA, *SERVER.authorities]},
         ),
         f"s.json: authorities: do not belong to this cluster key ({MADE})",
         id="cas-in-the-wrong-order",
     ),
     pytest.param(
-        changed(secrets.dump(rotating("ca", "spread")), {"authorities": list(SERVER.authorities)}),
+        changed(
+            cluster_secrets.dump(rotating("ca", "spread")),
+            {"authorities": list(SERVER.authorities)},
+        ),
         f"s.json: authorities: do not belong to this cluster key ({MADE})",
         id="one-ca-while-two-are-accepted",
     ),
@@ -336,7 +346,7 @@ FORBIDDEN = (
     "`nodeagent user-data --role worker` writes)"
 )
 WRONG_WORKER = [
-    pytest.param(secrets.dump(SERVER).reveal(), FORBIDDEN, id="a-servers-file"),
+    pytest.param(cluster_secrets.dump(SERVER).reveal(), FORBIDDEN, id="a-servers-file"),
     pytest.param(
         worker_file(cluster_key=SERVER.cluster_key.reveal()), FORBIDDEN, id="the-cluster-key-too"
     ),
@@ -392,7 +402,9 @@ WRONG_WORKER = [
         id="a-certificate-of-another-ca",
     ),
     pytest.param(
-        worker_file(certificate=secrets.for_workers(OTHER, SPEC, PKI, NOW).certificate.reveal()),
+        worker_file(
+            certificate=cluster_secrets.for_workers(OTHER, SPEC, PKI, NOW).certificate.reveal()
+        ),
         f"s.json: certificate: is not signed by one of authorities ({MADE_FOR_WORKERS})",
         id="the-certificate-of-another-cluster",
     ),
@@ -444,7 +456,7 @@ def as_read(data: bytes) -> str:
 def test_a_copy_in_another_encoding_holds_the_same_keys(encoding: str) -> None:
     """PowerShell writes UTF-16: `ssh server1 sudo cat /etc/nodeagent/secrets.json > s.json`."""
     text = as_read(server_file().encode(encoding))
-    assert secrets.parse(text, "s.json", "server", PKI) == SERVER
+    assert cluster_secrets.parse(text, "s.json", "server", PKI) == SERVER
 
 
 @pytest.mark.parametrize(
@@ -475,19 +487,21 @@ def test_any_damage_is_a_mistake_or_no_change_of_what_is_secret() -> None:
     for _ in range(400):
         good = chance.choice((SERVER, WORKER))
         role: Role = "server" if good is SERVER else "worker"
-        text = list(secrets.dump(good).reveal())
+        text = list(cluster_secrets.dump(good).reveal())
         for _ in range(chance.randint(1, 3)):
             text[chance.randrange(len(text))] = chance.choice('{}[]":,\\ \nA7\0é')
         fault = fault_of("".join(text), role)
         refused += bool(fault)
         assert fault.isprintable()
-        assert not [piece for piece in values_of(secrets.dump(good).reveal()) if piece in fault]
+        assert not [
+            piece for piece in values_of(cluster_secrets.dump(good).reveal()) if piece in fault
+        ]
     assert refused > 100
 
 
 def fault_of(text: str, role: Role) -> str:
     try:
-        secrets.parse(text, "s.json", role, PKI)
+        cluster_secrets.parse(text, "s.json", role, PKI)
     except SpecError as error:
         return str(error)
     return ""
@@ -574,7 +588,12 @@ def test_an_id_names_a_token_and_does_not_reveal_it() -> None:
 
 
 def test_secrets_show_themselves_nowhere() -> None:
-    for kept in (SERVER, WORKER, rotating("ca", "spread"), secrets.derive_keys(SERVER, PKI)):
+    for kept in (
+        SERVER,
+        WORKER,
+        rotating("ca", "spread"),
+        cluster_secrets.derive_keys(SERVER, PKI),
+    ):
         shown = repr(kept)
         for piece in (SERVER.cluster_key, WORKER.gossip_key, WORKER.enrolment, NEW):
             assert piece.reveal() not in shown

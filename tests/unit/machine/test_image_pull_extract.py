@@ -20,7 +20,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from nodeagent.errors import HostError
-from nodeagent.machine.adapters.image_archives import ImageArchives
+from nodeagent.machine.adapters.image_pull_extract import ImageArchives
 from tests.servers import serving
 
 PROGRAM = b"the program"

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator
 
 from nodeagent.diagnose.checks.engine_common import REQUIRES_ENGINE
-from nodeagent.diagnose.facts.service_dns import UNKNOWN_TASKS
+from nodeagent.diagnose.facts.swarm_dns import UNKNOWN_TASKS
 from nodeagent.diagnose.findings import Facts, Finding, failure, join_first, post_startup_check
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from nodeagent.features.drain import legacy_move_label
 from nodeagent.features.drain.move_records import MoveRecord
-from nodeagent.machine.consul_api import nested_object
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode, short_hostname
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update_counter
 from nodeagent.steps.records.kv_keys import KvKeys

@@ -15,7 +15,7 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.errors import RefusedError
 from nodeagent.machine.model import ContainerState
 from nodeagent.operations.leave import leave_cluster
-from nodeagent.operations.reset import refuse_losses, reset
+from nodeagent.operations.uninstall import refuse_losses, reset
 from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.classic import CLASSIC_ENGINE, MAX_ROUNDS

@@ -14,7 +14,7 @@ from typing import TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.engine import query_engine
-from nodeagent.diagnose.facts.overlay import NAMESPACES
+from nodeagent.diagnose.facts.overlay_ping import NAMESPACES
 from nodeagent.diagnose.facts.swarm import SWARM_NODES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.overlay_fdb import parse_endpoints

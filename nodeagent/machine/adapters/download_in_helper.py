@@ -1,4 +1,4 @@
-"""Runs the downloads of http_download.py and image_archives.py in helper processes."""
+"""Runs the downloads of http_download.py and image_pull_extract.py in helper processes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ class ImageFiles:
     """Implements `Images`."""
 
     def __init__(self) -> None:
-        self._images = OutOfProcess("nodeagent.machine.adapters.image_archives", "ImageArchives")
+        self._images = OutOfProcess(
+            "nodeagent.machine.adapters.image_pull_extract", "ImageArchives"
+        )
 
     def id(self, image: str) -> str:
         return str(self._images.call("id", image))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.facts.overlay import MAX_TARGETS, NAMESPACES, _probe_overlays
+from nodeagent.diagnose.facts.overlay_ping import MAX_TARGETS, NAMESPACES, _probe_overlays
 from nodeagent.errors import HostError
 from nodeagent.machine.probe_protocol import COMMAND_TIMEOUT_S, Stat
 from tests.unit.diagnose.probes import FakeProbes

@@ -9,7 +9,7 @@ import unicodedata
 import pytest
 
 from nodeagent.machine.adapters import standard_streams
-from nodeagent.machine.terminal_text import sanitize, trusted
+from nodeagent.machine.sanitize_output import sanitize, trusted
 
 
 @pytest.mark.parametrize(
