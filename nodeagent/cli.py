@@ -24,7 +24,7 @@ from importlib import import_module
 from typing import ClassVar, TextIO
 
 from nodeagent import __build__, __version__
-from nodeagent.commands.arguments import Parser
+from nodeagent.commands.shared_parser import Parser
 from nodeagent.commands.verbs import FORMER_NAMES, VERBS
 from nodeagent.errors import Exit, HostError, NodeagentError
 from nodeagent.machine.adapters import standard_streams

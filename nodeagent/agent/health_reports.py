@@ -11,7 +11,7 @@ from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Health, service_id
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.consul import node_registration
+from nodeagent.steps.consul import register_node_services
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.engine import step as engine
 
@@ -55,7 +55,9 @@ class HealthReports:
             return  # Consul is known not to answer
         try:
             registered = self.host.consul.services()
-            for name, health in zip(node_registration.TTL_CHECKED_SERVICES, healths, strict=True):
+            for name, health in zip(
+                register_node_services.TTL_CHECKED_SERVICES, healths, strict=True
+            ):
                 service = service_id(name)
                 if service in registered:
                     self.host.consul.update_ttl_check(service, health, cycle.message)

@@ -20,9 +20,9 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.agent import watchers
 from nodeagent.agent.health_reports import HealthReports
-from nodeagent.agent.rate_limit import RateLimit
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.timeline import Timeline
+from nodeagent.agent.wakeup_rate_limit import RateLimit
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import Apply, Cycle, StepResult, run_cycle
 from nodeagent.converge.plan import AnyStep

@@ -10,11 +10,11 @@ from nodeagent.features.drain import step as drain
 from nodeagent.features.ports import firewall
 from nodeagent.features.updates import step as updates
 from nodeagent.steps.classic import engine_credentials, engine_port
-from nodeagent.steps.consul import acl, node_registration, quorum, secret_files
+from nodeagent.steps.consul import acl, quorum, register_node_services, secret_files
 from nodeagent.steps.consul import step as consul
 from nodeagent.steps.engine import rolling_restart
 from nodeagent.steps.engine import step as engine
-from nodeagent.steps.node import dns, identity, kernel_memory_accounting, metadata_block
+from nodeagent.steps.node import dns, enable_memory_cgroup, identity, metadata_block
 from nodeagent.steps.node.adoption import defer_while_as_found
 from nodeagent.steps.node.wait_for_packages import after_packages
 from nodeagent.steps.swarm import manage_members, node_labels
@@ -22,7 +22,7 @@ from nodeagent.steps.swarm import step as swarm
 
 STEPS: tuple[AnyStep, ...] = (
     identity.STEP,
-    defer_while_as_found(kernel_memory_accounting.STEP),
+    defer_while_as_found(enable_memory_cgroup.STEP),
     secret_files.STEP,
     defer_while_as_found(dns.STEP),
     consul.STEP,
@@ -34,7 +34,7 @@ STEPS: tuple[AnyStep, ...] = (
     acl.STEP,
     engine_credentials.STEP,
     swarm.STEP,
-    node_registration.STEP,
+    register_node_services.STEP,
     manage_members.STEP,
     node_labels.STEP,
     drain.STEP,

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.bootstrap import (
     check_cluster_name,
     make_bootstrap,
@@ -21,6 +20,7 @@ from nodeagent.commands.bootstrap import (
 )
 from nodeagent.commands.common import make_loop, require_root
 from nodeagent.commands.drain import make_drain_client, say
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:

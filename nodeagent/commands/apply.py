@@ -10,8 +10,8 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.arguments import add_spec_option, add_verb, seconds
 from nodeagent.commands.common import exit_code, is_final, make_loop, require_root
+from nodeagent.commands.shared_parser import add_spec_option, add_verb, seconds
 
 
 def add_to(verbs: Any) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from nodeagent import paths
-from nodeagent.commands.arguments import FormerOption, add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import FormerOption, add_verb
 from nodeagent.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.machine import records
 

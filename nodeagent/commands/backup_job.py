@@ -6,8 +6,8 @@ import argparse
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.backup import local_backup_job
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, RefusedError
 
 

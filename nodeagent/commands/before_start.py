@@ -10,8 +10,8 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from nodeagent.commands.arguments import add_spec_option, add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_spec_option, add_verb
 from nodeagent.errors import Exit
 
 

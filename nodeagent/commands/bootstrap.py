@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.backup import open_restore_source
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:

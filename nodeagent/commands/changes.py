@@ -11,13 +11,13 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import FormerOption, add_verb
 from nodeagent.commands.common import require_root
 from nodeagent.commands.record_baseline import make_context, record_under_lock
+from nodeagent.commands.shared_parser import FormerOption, add_verb
 from nodeagent.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
     from nodeagent.diagnose.facts import Context
     from nodeagent.machine.model import JsonObject
 
@@ -86,7 +86,7 @@ def parse_time(text: str) -> float:
 
 def read_digest(path: Path) -> BaselineDigest:
     """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
-    from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
     from nodeagent.machine.adapters import input_file
 
     try:
@@ -130,7 +130,7 @@ def _accept_as_baseline() -> int:
 
 
 def _own_digest(context: Context) -> str:
-    from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
     from nodeagent.diagnose.facts import baseline_diff
 
     baseline = context.cached(baseline_diff.find_baseline)

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb, seconds
 from nodeagent.commands.changes import add_like_option, read_digest
+from nodeagent.commands.shared_parser import add_verb, seconds
 from nodeagent.errors import Exit, HostError, UsageError
 from nodeagent.machine import json_text, systemd_run
 

@@ -6,8 +6,8 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb, seconds
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb, seconds
 from nodeagent.errors import Exit, RefusedError
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ import signal
 import sys
 from typing import Any, NoReturn
 
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import require_root
 from nodeagent.commands.drain import make_drain_client, say
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit
 
 MIN_WAIT_S = 2.0  # to notify the servers, however near a provider's deadline is

@@ -13,8 +13,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, UsageError
 
 

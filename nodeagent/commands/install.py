@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_spec_option, add_verb
 from nodeagent.commands.common import current_steps, require_root
+from nodeagent.commands.shared_parser import add_spec_option, add_verb
 from nodeagent.errors import Exit, HostError
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import query_step_states, require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, HostError
 
 if TYPE_CHECKING:

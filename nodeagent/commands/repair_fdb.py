@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit
 
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from nodeagent import paths
 from nodeagent.commands.adopt import prepare_for_reset
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import exit_code, require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import RefusedError
 
 

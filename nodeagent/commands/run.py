@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_spec_option, add_verb
 from nodeagent.commands.common import (
     is_final,
     make_loop,
@@ -26,6 +25,7 @@ from nodeagent.commands.common import (
 )
 from nodeagent.commands.diagnose import diagnose_for_agent
 from nodeagent.commands.plan import report_plans
+from nodeagent.commands.shared_parser import add_spec_option, add_verb
 from nodeagent.errors import Exit, HostError, SpecError
 from nodeagent.machine import json_text
 

@@ -7,7 +7,7 @@ import json
 import sys
 from typing import Any
 
-from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit
 
 

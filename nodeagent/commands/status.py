@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import add_verb, seconds
+from nodeagent.commands.shared_parser import add_verb, seconds
 from nodeagent.errors import Exit
 
 if TYPE_CHECKING:

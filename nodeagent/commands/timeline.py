@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, HostError, NotRootError, UsageError
 
 if TYPE_CHECKING:

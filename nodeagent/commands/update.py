@@ -8,8 +8,8 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:

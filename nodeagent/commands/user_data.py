@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.backup import open_restore_source
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, UsageError
 
 if TYPE_CHECKING:

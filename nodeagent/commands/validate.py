@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, Problem, SpecError
 
 if TYPE_CHECKING:

@@ -31,9 +31,9 @@ VERBS = {
     "update": Verb("update", "show which updates are due in the cluster, or apply them now"),
     "services": Verb("services", "list the containers of all nodes that publish a port"),
     "compose": Verb(
-        "system_containers", "write this node's running service containers as a docker-compose.yml"
+        "compose_and_consul", "write this node's running service containers as a docker-compose.yml"
     ),
-    "consul": Verb("system_containers", "run Consul's own command, with this node's token"),
+    "consul": Verb("compose_and_consul", "run Consul's own command, with this node's token"),
     "pause": Verb("pause", "have the agent watch and change nothing, until `resume`"),
     "resume": Verb("pause", "have the agent continue after a pause"),
     "recover": Verb("recover", "continue with only this server after losing quorum for good"),

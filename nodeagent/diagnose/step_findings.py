@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.diagnose.facts.spec_and_status import STATUS
+from nodeagent.diagnose.facts.common import STATUS
 from nodeagent.diagnose.facts.steps import STEPS, StepFacts
 from nodeagent.diagnose.facts.units import AGENT
 from nodeagent.diagnose.findings import LAYERS, CheckPatterns, Facts, Finding, failure, note

@@ -27,7 +27,7 @@ from nodeagent.machine.model import (
     ManagerInfo,
     SwarmNode,
 )
-from nodeagent.machine.parse_container_ports import RunningContainer
+from nodeagent.machine.published_ports_from_disk import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 

@@ -10,8 +10,8 @@ from typing import TypedDict
 from nodeagent.machine import json_text
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.parse_container_ports import CONFIG_FILE
 from nodeagent.machine.probe_protocol import Probes
+from nodeagent.machine.published_ports_from_disk import CONFIG_FILE
 
 MAX_CONTAINERS = 500
 #: The options of `docker update` that can stop a container, by their keys in hostconfig.json.

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.diagnose.baseline import change_report, peer_baseline
+from nodeagent.diagnose.baseline import change_report, digest_for_peers
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.facts import Context, baseline_diff
@@ -76,7 +76,7 @@ def cluster_changes(context: Context, host: Host, since: float | None) -> list[N
         node = key.split("/")[-2]  # a node can write only below its own name
         if key != keys.changes(node):
             continue
-        count, last = peer_baseline.parse_changes(entry.value)
+        count, last = digest_for_peers.parse_changes(entry.value)
         listed = [ListedChange(at=at, sentence=text) for at, text in last if at >= (since or 0)]
         left_out = max(count - len(last), 0) if len(listed) == len(last) else 0
         nodes.append(

@@ -18,14 +18,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.machine.dockerd_cli import major_minor
-from nodeagent.spec.daemon_json_schema import closest_match
-from nodeagent.spec.engine_options import (
+from nodeagent.machine.dockerd_invocation import major_minor
+from nodeagent.spec.daemon_json_merge import (
     CLUSTER_STORE_OPTIONS,
     CLUSTER_STORE_REMOVED_IN,
     FlagValues,
     Options,
 )
+from nodeagent.spec.daemon_json_schema import closest_match
 
 # An Engine cannot have these while it is in a native Swarm: it refuses to join, and with some of
 # them to start (moby daemon/config, `verifySwarmCompatible`).

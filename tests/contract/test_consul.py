@@ -51,9 +51,9 @@ from nodeagent.machine.model import (
     Service,
     Token,
 )
-from nodeagent.machine.parse_container_ports import PublishedPort, RunningContainer
 from nodeagent.machine.probe_protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
+from nodeagent.machine.published_ports_from_disk import PublishedPort, RunningContainer
 from nodeagent.operations import cluster_status, service_list
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import node_token

@@ -17,7 +17,7 @@ import pytest
 
 from nodeagent.machine.adapters.container_watcher import ContainerWatcher
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.parse_container_ports import (
+from nodeagent.machine.published_ports_from_disk import (
     CONFIG_FILE,
     PublishedPort,
     RunningContainer,

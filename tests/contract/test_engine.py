@@ -29,7 +29,7 @@ from nodeagent.machine.model import (
     SwarmNode,
     Unit,
 )
-from nodeagent.machine.parse_container_ports import PublishedPort, RunningContainer
+from nodeagent.machine.published_ports_from_disk import PublishedPort, RunningContainer
 from nodeagent.machine.swarm_services import force_update_counter, with_force_update
 from tests.contract.surroundings import needs_root
 from tests.lab import images

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from nodeagent.machine.adapters.files import LocalFiles
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.node import kernel_memory_accounting
-from nodeagent.steps.node.kernel_memory_accounting import KernelState
+from nodeagent.steps.node import enable_memory_cgroup
+from nodeagent.steps.node.enable_memory_cgroup import KernelState
 from tests import programs
 from tests.contract.surroundings import needs_root
 from tests.unit.fakes import World, make_spec
@@ -36,13 +36,13 @@ def this_box(files: LocalFiles) -> Host:
 
 
 def seen(files: LocalFiles) -> KernelState:
-    found = kernel_memory_accounting.observe(SPEC, this_box(files))
+    found = enable_memory_cgroup.observe(SPEC, this_box(files))
     assert found is not None
     return found
 
 
 # Whatever accounting there is here, the step now finds none and looks at everything.
-ALL_OFF = Except(kernel_memory_accounting.SWAP_V1, kernel_memory_accounting.SWAP_V2)
+ALL_OFF = Except(enable_memory_cgroup.SWAP_V1, enable_memory_cgroup.SWAP_V2)
 
 
 def type_of(path: Path) -> str:
@@ -54,8 +54,8 @@ def type_of(path: Path) -> str:
 
 
 def test_the_cgroup_version_is_the_one_of_the_file_system() -> None:
-    is_v2 = type_of(kernel_memory_accounting.CGROUP) == "cgroup2fs"
-    unified = kernel_memory_accounting.CGROUP / "unified"
+    is_v2 = type_of(enable_memory_cgroup.CGROUP) == "cgroup2fs"
+    unified = enable_memory_cgroup.CGROUP / "unified"
     is_hybrid = not is_v2 and unified.is_dir() and type_of(unified) == "cgroup2fs"
     assert seen(LocalFiles()).cgroup == ("v2" if is_v2 else "hybrid" if is_hybrid else "v1")
 

@@ -3,13 +3,13 @@
 A file's value is `MODE OWNER CONTENT`. The content is a hash, `-> TARGET` for a symbolic link, or
 else the file's type. The text is stored too if the file is short and world-readable, contains
 nothing that looks like a secret, and is relevant to a node's work (it has a topic:
-classify_changes.py).
+change_topics.py).
 """
 
 from __future__ import annotations
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline import capture_workloads, classify_changes
+from nodeagent.diagnose.baseline import capture_workloads, change_topics
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
 from nodeagent.machine.redaction import Redactor
 
@@ -91,7 +91,7 @@ def _add_contents(capture: CaptureContext, items: Items, unread: list[str]) -> N
 def _storable_text(capture: CaptureContext, path: str, item: Item) -> str:
     """Return a file's text if it may be stored, else ""."""
     is_world_readable = int(item.value.split()[0], 8) & 0o004
-    if not is_world_readable or not classify_changes.topic_of_name(path):
+    if not is_world_readable or not change_topics.topic_of_name(path):
         return ""
     text = capture.probes.read(path, MAX_TEXT_BYTES + 1)
     if text is None or len(text.encode()) > MAX_TEXT_BYTES or "\ufffd" in text or "\0" in text:

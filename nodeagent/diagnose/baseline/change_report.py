@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TypedDict
 
-from nodeagent.diagnose.baseline import classify_changes, describe_change, revert_commands
+from nodeagent.diagnose.baseline import change_topics, describe_change, revert_commands
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import Difference, Snapshot, compare, without_implied
 
@@ -59,7 +59,7 @@ def report_difference(
     return {
         "subject": difference.subject,
         "name": difference.name,
-        "topic": classify_changes.topic_of_difference(difference),
+        "topic": change_topics.topic_of_difference(difference),
         "sentence": describe_change.message(difference),
         "at": made_at or seen_at,
         "is_harmless": _is_harmless(difference),

@@ -6,8 +6,8 @@ import contextlib
 from dataclasses import replace
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline import change_report, peer_baseline
-from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline import change_report, digest_for_peers
+from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import compare
 from nodeagent.diagnose.facts import Context, baseline_diff
@@ -81,7 +81,7 @@ def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bo
     """Publish this node's latest changes in Consul, and renew its role's digest if that is due."""
     keys = KvKeys(spec.key_prefix)
     node = short_hostname(host.network.hostname())
-    last_changes = peer_baseline.dump_changes(change_report.recorded_changes(history))
+    last_changes = digest_for_peers.dump_changes(change_report.recorded_changes(history))
     if host.consul.get(keys.changes(node)).get(keys.changes(node), ABSENT).value != last_changes:
         host.consul.transact(Op("set", keys.changes(node), last_changes))
     if spec.is_server:

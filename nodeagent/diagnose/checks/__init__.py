@@ -30,9 +30,9 @@ from nodeagent.diagnose.facts import (
     FactSource,
     active_probes,
     baseline_diff,
+    common,
     engine_config,
     overlay_ping,
-    spec_and_status,
     workloads,
 )
 from nodeagent.diagnose.facts import boltdb_files as boltdb_facts
@@ -50,7 +50,7 @@ from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.diagnose.findings import Check
 
 SOURCES: tuple[FactSource[Any], ...] = (
-    *spec_and_status.SOURCES,
+    *common.SOURCES,
     *steps_facts.SOURCES,
     *host_facts.SOURCES,
     *packages_facts.SOURCES,

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import since_boot_s
-from nodeagent.diagnose.facts.spec_and_status import CLOCK, SPEC, STATUS, UNITS, AgentStatus
+from nodeagent.diagnose.facts.common import CLOCK, SPEC, STATUS, UNITS, AgentStatus
 from nodeagent.diagnose.facts.steps import STEPS, StepFacts
 from nodeagent.diagnose.facts.units import AGENT, PRIVATE_FILE_MODES, UNIT_LOGS, WRITABLE_BY_OTHERS
 from nodeagent.diagnose.findings import (

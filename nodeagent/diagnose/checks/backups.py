@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.diagnose.facts.spec_and_status import BACKUPS, CLOCK, SPEC, STATUS
+from nodeagent.diagnose.facts.common import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.diagnose.findings import Check, Facts, Finding, warning
 from nodeagent.features.backups import retention, status_text
 from nodeagent.steps.records.backup_records import BackupSummary

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent import paths
-from nodeagent.diagnose.facts.spec_and_status import RUN, SPEC
+from nodeagent.diagnose.facts.common import RUN, SPEC
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, note
 
 

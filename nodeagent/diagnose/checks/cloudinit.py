@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 
 from nodeagent.diagnose.checks.host import is_copied_disk
-from nodeagent.diagnose.facts.spec_and_status import CLOCK
+from nodeagent.diagnose.facts.common import CLOCK
 from nodeagent.diagnose.facts.units import CLOUD_INIT, IDENTITY, JOBS, CloudInit
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, note, warning
 

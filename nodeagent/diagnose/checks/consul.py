@@ -40,9 +40,9 @@ from nodeagent.diagnose.checks.consul_common import (
     warning_if_leader,
     was_just_restarted,
 )
+from nodeagent.diagnose.facts.common import CLOCK, SPEC
 from nodeagent.diagnose.facts.consul import CONSUL_FILES, CONSUL_LOG, CONSUL_STATUS, ConsulStatus
 from nodeagent.diagnose.facts.consul_cluster import CONSUL_INGRESS, CONSUL_QUORUM
-from nodeagent.diagnose.facts.spec_and_status import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import ProcessFacts
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.diagnose.step_findings import (
@@ -52,7 +52,7 @@ from nodeagent.diagnose.step_findings import (
     wake_agent_command,
 )
 from nodeagent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
-from nodeagent.steps.swarm.lost_worker_tokens import NEW_TOKEN_COMMAND
+from nodeagent.steps.swarm.report_lost_acl_tokens import NEW_TOKEN_COMMAND
 
 DAY_S = 86400
 # Consul is in a crash loop after this many restarts in a row, if it has been up for less than this.
@@ -443,7 +443,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
     if refusal:
         yield refusal
         return
-    # Workers whose tokens Consul has lost: see steps/swarm/lost_worker_tokens.py.
+    # Workers whose tokens Consul has lost: see steps/swarm/report_lost_acl_tokens.py.
     orphaned_workers = find_step(facts, "members").get("notice")
     if orphaned_workers:
         cause = orphaned_workers.partition("; ")[0]

@@ -33,6 +33,7 @@ from nodeagent.diagnose.checks.consul_common import (
     shorten,
     warning_if_leader,
 )
+from nodeagent.diagnose.facts.common import CLOCK, SPEC
 from nodeagent.diagnose.facts.consul import CONSUL_LOG
 from nodeagent.diagnose.facts.consul_cluster import (
     CONSUL_DNS,
@@ -42,7 +43,6 @@ from nodeagent.diagnose.facts.consul_cluster import (
     RaftServerFacts,
     ServerHealth,
 )
-from nodeagent.diagnose.facts.spec_and_status import CLOCK, SPEC
 from nodeagent.diagnose.findings import (
     Facts,
     Finding,
@@ -60,7 +60,7 @@ from nodeagent.diagnose.step_findings import (
 )
 from nodeagent.machine.consul_responses import WRONG_GOSSIP_KEY, majority
 from nodeagent.machine.model import SERVICE_ID_PREFIX
-from nodeagent.steps.consul import node_registration
+from nodeagent.steps.consul import register_node_services
 
 MIN_UDP_PROBE_FAILURES = 5  # in the collected log; a single one may be due to a busy machine
 DIAGNOSE_THERE = "nodeagent diagnose  # on each of them"
@@ -702,7 +702,7 @@ def _check_services(facts: Facts) -> Iterator[Finding]:
         name = id_.removeprefix(SERVICE_ID_PREFIX)
         if "TTL expired" in output:
             reason = "the agent has not renewed its check in time"
-        elif name in node_registration.TTL_CHECKED_SERVICES:
+        elif name in register_node_services.TTL_CHECKED_SERVICES:
             continue  # the output is the agent's own status, which ag.status reports
         elif _is_port_open_again(facts, output):
             continue

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from nodeagent import paths
 from nodeagent.converge.reason_codes import ReasonCode
+from nodeagent.diagnose.facts.common import CLOCK, SPEC
 from nodeagent.diagnose.facts.consul import CONSUL_LOG, CONSUL_STATUS
 from nodeagent.diagnose.facts.consul_cluster import (
     CONSUL_AGENT,
@@ -20,7 +21,6 @@ from nodeagent.diagnose.facts.consul_cluster import (
     ConsulAgentFacts,
     ConsulSelfFacts,
 )
-from nodeagent.diagnose.facts.spec_and_status import CLOCK, SPEC
 from nodeagent.diagnose.facts.units import ProcessFacts
 from nodeagent.diagnose.findings import Facts, Finding, failure
 from nodeagent.diagnose.step_findings import find_step, step_finding

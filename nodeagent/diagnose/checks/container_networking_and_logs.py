@@ -48,8 +48,8 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import find_step
-from nodeagent.machine.dockerd_cli import NETWORK_DB
-from nodeagent.spec import engine_options
+from nodeagent.machine.dockerd_invocation import NETWORK_DB
+from nodeagent.spec import daemon_json_merge
 
 CRASH_LOOP_RESTARTS = 4  # fewer may be a coincidence
 CONTAINER_START_S = 60.0  # a port that is younger may belong to a container that is just starting
@@ -186,7 +186,7 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
     answers = facts[DNS_ANSWERS]
     running = running_info(facts).get("version", "")
     was_reloaded = engine_log(facts)["reloaded_s"] > 0  # since its start
-    if answers and was_reloaded and engine_options.loses_dns_in_reload(running):
+    if answers and was_reloaded and daemon_json_merge.loses_dns_in_reload(running):
         yield failure(
             cause=f"the Engine was reloaded, and {running} then ignores `dns` for new containers",
             evidence=("docker.service: Got signal to reload configuration",),

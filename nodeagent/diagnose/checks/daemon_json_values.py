@@ -19,8 +19,8 @@ from nodeagent.diagnose.checks.engine_common import (
 from nodeagent.diagnose.facts.network import INTERFACES, interface_addresses
 from nodeagent.diagnose.findings import Facts
 from nodeagent.spec import daemon_json_rules
+from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.daemon_json_schema import CHOICES, FLAT_OPTIONS
-from nodeagent.spec.engine_options import Options
 
 NETWORK_OPTIONS = ("bip", "default-address-pools", "registry-mirrors")
 ADDRESS_OPTIONS = ("dns", "host-gateway-ip", "ip", "default-gateway")

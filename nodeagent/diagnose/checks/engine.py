@@ -46,10 +46,10 @@ from nodeagent.diagnose.findings import (
     warning,
 )
 from nodeagent.diagnose.step_findings import StepFilter, step_findings
-from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_invocation import CONSUL_TOKEN_VARIABLE
 from nodeagent.spec import daemon_json_rules
+from nodeagent.spec.daemon_json_merge import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
-from nodeagent.spec.engine_options import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
 from nodeagent.steps.engine.step import MIN_VERSION
 
 CONTAINERD = "containerd.service"

@@ -24,8 +24,8 @@ from nodeagent.diagnose.facts.engine_config import (
     options_in,
 )
 from nodeagent.diagnose.findings import Facts, Finding, failure
-from nodeagent.machine.dockerd_cli import major_minor
-from nodeagent.spec.engine_options import Options
+from nodeagent.machine.dockerd_invocation import major_minor
+from nodeagent.spec.daemon_json_merge import Options
 
 Commands = tuple[str, ...]  # of a fix, to be copied into a shell
 

@@ -53,9 +53,9 @@ from nodeagent.diagnose.facts.engine_config import (
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, warning
 from nodeagent.diagnose.safe_advice import move_away_command
 from nodeagent.diagnose.step_findings import StepFilter, find_step, step_findings
-from nodeagent.machine import dockerd_cli
+from nodeagent.machine import dockerd_invocation
 from nodeagent.machine.model import JsonObject
-from nodeagent.spec import daemon_json_rules, daemon_json_schema, engine_options
+from nodeagent.spec import daemon_json_merge, daemon_json_rules, daemon_json_schema
 from nodeagent.spec.daemon_json_schema import (
     ADDED_IN,
     CLUSTER_STORE_KEYS,
@@ -163,7 +163,7 @@ def _replace_file_commands(facts: Facts) -> Commands:
     directory.
     """
     edit = f'sudoedit {DAEMON_JSON}  # {{}}, or {{"data-root": …}} if its data is not in '
-    return (move_away_command(facts, DAEMON_JSON), f"{edit}{engine_options.DEFAULT_DATA_ROOT}")
+    return (move_away_command(facts, DAEMON_JSON), f"{edit}{daemon_json_merge.DEFAULT_DATA_ROOT}")
 
 
 # -- types
@@ -229,7 +229,7 @@ def _unknown_keys_in(error: str) -> list[str]:
 
 def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     """Return why this Engine cannot know a key, according to our tables; "" if it may know it."""
-    number = dockerd_cli.major_minor(build)
+    number = dockerd_invocation.major_minor(build)
     if key in REMOVED_IN and number >= REMOVED_IN[key]:
         if key in CLUSTER_STORE_KEYS:
             return daemon_json_rules.store_removed_message(key, build)
@@ -430,7 +430,7 @@ def _check_agent_options(facts: Facts) -> Iterator[Finding]:
     gone = [key for key in applied["options"] if key not in present]
     if not gone:
         return
-    needed = [key for key in gone if key in engine_options.REQUIRED_IN_CLASSIC]
+    needed = [key for key in gone if key in daemon_json_merge.REQUIRED_IN_CLASSIC]
     key = (needed or gone)[0]
     value = short_json(applied["options"][key])
     reason = f"{DAEMON_JSON}: {key} is gone"
@@ -452,7 +452,7 @@ def _flatten_options(options: JsonObject) -> JsonObject:
     """Return options in the flat form in which the agent records what it has applied."""
     if not isinstance(options.get("log-opts", {}), dict):
         return options
-    return engine_options.flatten(options)
+    return daemon_json_merge.flatten(options)
 
 
 def _check_drift(facts: Facts) -> Iterator[Finding]:
@@ -501,9 +501,9 @@ def _differences_from_running(facts: Facts, *, is_newer: bool) -> Iterator[str]:
         value = present.get(key)
         if value is None or key in dockerd_flags_by_name(facts):
             continue
-        if engine_options.normalize_for_comparison(
+        if daemon_json_merge.normalize_for_comparison(
             value
-        ) != engine_options.normalize_for_comparison(running_value):
+        ) != daemon_json_merge.normalize_for_comparison(running_value):
             yield (
                 f"{key} is {short_json(value)} in {DAEMON_JSON} "
                 f"and {short_json(running_value)} in the running Engine"

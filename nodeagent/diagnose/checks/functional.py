@@ -19,7 +19,7 @@ from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.checks.engine_common import REQUIRES_ENGINE
 from nodeagent.diagnose.facts import FactSource, active_probes, workloads
 from nodeagent.diagnose.facts.active_probes import NO_RESULTS, ProbeResults
-from nodeagent.diagnose.facts.spec_and_status import CLOCK
+from nodeagent.diagnose.facts.common import CLOCK
 from nodeagent.diagnose.facts.workloads import ContainerFacts, OutOfService
 from nodeagent.diagnose.findings import Facts, Finding, failure, note, post_startup_check, warning
 from nodeagent.steps.node.dns import ADDRESS

@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterable
 
 from nodeagent import paths
-from nodeagent.machine import dockerd_cli
+from nodeagent.machine import dockerd_invocation
 
 MAX_CAUSE_LENGTH = 110  # characters
 
@@ -64,7 +64,7 @@ ENGINE_PATTERNS: tuple[LogPattern, ...] = (
 )
 # Crashes and fatal errors of any kind.
 FATAL_PATTERNS: tuple[LogPattern, ...] = (
-    *((pattern, "it crashed: {0}") for pattern in dockerd_cli.CRASH_PATTERNS),
+    *((pattern, "it crashed: {0}") for pattern in dockerd_invocation.CRASH_PATTERNS),
     (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
     (r"^containerd: (.*)", "{0}"),
 )

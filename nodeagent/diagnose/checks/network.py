@@ -40,7 +40,7 @@ from nodeagent.diagnose.facts.network import (
     interface_addresses,
 )
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
-from nodeagent.spec.engine_options import DRIVER_MTU
+from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from nodeagent.steps.node import dns
 
 VXLAN_OVERHEAD_BYTES = 50  # what VXLAN adds to each packet of an overlay network

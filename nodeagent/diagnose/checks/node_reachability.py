@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent import paths
 from nodeagent.diagnose.checks.host import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.facts.common import SPEC
 from nodeagent.diagnose.facts.consul_cluster import CONSUL_AGENT
-from nodeagent.diagnose.facts.spec_and_status import SPEC
 from nodeagent.diagnose.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.machine.model import JsonObject
 

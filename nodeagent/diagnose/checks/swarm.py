@@ -23,8 +23,8 @@ from nodeagent.diagnose.checks.network import (
     check_mtu,
     create_overlay_command,
 )
+from nodeagent.diagnose.facts.common import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.network import INTERFACES, interface_addresses
-from nodeagent.diagnose.facts.spec_and_status import CLOCK, MODE, SPEC, STATUS
 from nodeagent.diagnose.facts.swarm import (
     SWARM_CONTAINERS,
     SWARM_ENGINE,

@@ -18,8 +18,8 @@ from nodeagent.diagnose.checks import log_patterns
 from nodeagent.diagnose.checks.consul_common import exit_reason
 from nodeagent.diagnose.checks.engine_common import socket_is_directory_finding
 from nodeagent.diagnose.facts import since_boot_s
+from nodeagent.diagnose.facts.common import CLOCK, MODE, SPEC, STATUS, UNITS
 from nodeagent.diagnose.facts.consul import CONSUL_FILES
-from nodeagent.diagnose.facts.spec_and_status import CLOCK, MODE, SPEC, STATUS, UNITS
 from nodeagent.diagnose.facts.units import AGENT, PROCESS_STATES, UNIT_LOGS
 from nodeagent.diagnose.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.diagnose.step_findings import MAX_CAUSE_LENGTH, wake_agent_command

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.findings import Fact, Facts, Value
 from nodeagent.errors import HostError, NodeagentError
 from nodeagent.machine import json_text

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from typing import TypedDict
 
 from nodeagent import paths
-from nodeagent.diagnose.baseline import change_report, peer_baseline, snapshot_history
+from nodeagent.diagnose.baseline import change_report, digest_for_peers, snapshot_history
 from nodeagent.diagnose.baseline.capture import take_snapshot
 from nodeagent.diagnose.baseline.change_report import ReportedChange
-from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Snapshot, compare, without_implied
 from nodeagent.diagnose.facts import Context, FactSource
@@ -119,7 +119,7 @@ def _diff_from_baseline(context: Context) -> BaselineDiff:
     current = context.cached(current_snapshot)
     diff = BaselineDiff(well_at=baseline.at, sibling=baseline.peer, since=[], earlier=[])
     if baseline.peer:
-        differences = compare(baseline.snapshot, peer_baseline.comparable_part(current))
+        differences = compare(baseline.snapshot, digest_for_peers.comparable_part(current))
         for difference in without_implied(differences):
             diff["since"].append(
                 {**change_report.report_difference(difference, 0, 0), "take_back": []}

@@ -19,10 +19,10 @@ from nodeagent.diagnose.facts import Context, FactSource, parse_json_object, ret
 from nodeagent.diagnose.facts.engine_config import data_root, options_in, parse_daemon_json
 from nodeagent.errors import HostError
 from nodeagent.machine import stored_containers
-from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_invocation import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject, effective_options
-from nodeagent.machine.parse_container_ports import CONFIG_FILE as CONTAINER_FILE
-from nodeagent.spec.engine_options import Options
+from nodeagent.machine.published_ports_from_disk import CONFIG_FILE as CONTAINER_FILE
+from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.steps.engine.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
 
 SOCKET = f"unix:{paths.ENGINE_SOCKET}:"

@@ -17,13 +17,13 @@ from typing import Any, TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource, since_boot_s
 from nodeagent.errors import HostError
-from nodeagent.machine import dockerd_cli, json_text
+from nodeagent.machine import dockerd_invocation, json_text
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.adapters.dockerd import Dockerd
-from nodeagent.machine.dockerd_cli import VALIDATE_SINCE, major_minor
+from nodeagent.machine.dockerd_invocation import VALIDATE_SINCE, major_minor
 from nodeagent.machine.model import CommandWord, JsonObject
-from nodeagent.spec import engine_options
-from nodeagent.spec.engine_options import DEFAULT_DATA_ROOT, Options
+from nodeagent.spec import daemon_json_merge
+from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT, Options
 from nodeagent.steps.swarm.mode import SWARM_STATE
 
 # Keys whose texts may be secret: proxies are given with passwords, some log drivers with tokens.
@@ -99,7 +99,7 @@ def _missing_files(context: Context, options: Options) -> list[str]:
 def parse_daemon_json(text: str) -> OptionsFile:
     """Return the options in a text, without secrets, and what is wrong with it as JSON.
 
-    Unlike `engine_options.parse`, which refuses a file, this reads whatever any Engine accepts.
+    Unlike `daemon_json_merge.parse`, which refuses a file, this reads whatever any Engine accepts.
     """
     without_bom = text.removeprefix("\ufeff")
     file = OptionsFile(has_mark=without_bom != text, twice=[], problem=None, options={})
@@ -186,7 +186,7 @@ def _show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], li
 def _engine_service(context: Context) -> EngineService:
     command, drop_ins, environment_files = _show_unit(context)
     flags = {}
-    for key, flag in engine_options.parse_flags(command).items():
+    for key, flag in daemon_json_merge.parse_flags(command).items():
         flags[key] = DockerdFlag(
             values=mask_secrets(list(flag.values), key), place=flag.source_file
         )
@@ -216,13 +216,13 @@ class DockerdProgram(TypedDict):
 
 
 def _dockerd_program(context: Context) -> DockerdProgram:
-    program = next(filter(context.exists, dockerd_cli.PROGRAMS), None)
+    program = next(filter(context.exists, dockerd_invocation.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
     output = context.probes.version_output(str(program))
-    version = dockerd_cli.parse_version_output(output)
+    version = dockerd_invocation.parse_version_output(output)
     has_consul = None
-    names_store = engine_options.has_cluster_store(context.read_text(paths.DAEMON_JSON))
+    names_store = daemon_json_merge.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = Dockerd().has_consul()
     refusal = _validation_error(context, program, version)
@@ -243,7 +243,7 @@ def _validation_error(context: Context, program: Path, version: str) -> str | No
         return ""
     try:
         command, _, _ = _show_unit(context)
-        validation = dockerd_cli.validate_command(program, command, paths.DAEMON_JSON)
+        validation = dockerd_invocation.validate_command(program, command, paths.DAEMON_JSON)
         context.probes.run(*validation)
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time
@@ -262,7 +262,7 @@ def _runs_with_current_file(context: Context) -> bool:
     try:
         unit = context.unit(paths.ENGINE_UNIT)
         running_program = context.probes.stat(f"/proc/{unit.get('MainPID')}/exe")
-        record = engine_options.EngineOptionsRecord.parse(
+        record = daemon_json_merge.EngineOptionsRecord.parse(
             context.probes.read(str(paths.ENGINE_RECORD))
         )
     except (HostError, PermissionError, ValueError):
@@ -286,7 +286,7 @@ class AppliedOptions(TypedDict):
 
 def _applied_options(context: Context) -> AppliedOptions:
     try:
-        record = engine_options.EngineOptionsRecord.parse(
+        record = daemon_json_merge.EngineOptionsRecord.parse(
             context.probes.read(str(paths.ENGINE_RECORD))
         )
     except ValueError:  # the step `engine` reports it
@@ -314,7 +314,7 @@ def data_root(context: Context) -> str:
         start = unit.get("ExecStart", "")
     command = [CommandWord(word.rstrip(";"), source_file="") for word in start.split()]
     daemon_json = context.read_text(paths.DAEMON_JSON)
-    root = engine_options.data_root(daemon_json, command)
+    root = daemon_json_merge.data_root(daemon_json, command)
     return str(root)
 
 

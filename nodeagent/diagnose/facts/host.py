@@ -23,7 +23,7 @@ from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.errors import HostError
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.probe_protocol import Probes
-from nodeagent.steps.node import check_data_mounts, kernel_memory_accounting
+from nodeagent.steps.node import check_data_mounts, enable_memory_cgroup
 
 JOURNAL = "/var/log/journal"
 LOW_SPACE_SHARE = 0.1  # with less free space than this, find out what takes the space
@@ -356,7 +356,7 @@ def _kernel_facts(context: Context) -> KernelFacts:
     return {
         "release": release,
         "is_container": any(
-            context.exists(marker) for marker in kernel_memory_accounting.CONTAINER_MARKERS
+            context.exists(marker) for marker in enable_memory_cgroup.CONTAINER_MARKERS
         ),
         "is_modular": bool(loaded),
         "has_modules": context.exists(modules_directory),

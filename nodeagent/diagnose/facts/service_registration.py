@@ -7,7 +7,7 @@ from typing import TypedDict
 from nodeagent.diagnose.facts import Context, FactSource
 from nodeagent.diagnose.facts.engine_config import data_root
 from nodeagent.features.services.container_services import derive_services
-from nodeagent.machine.parse_container_ports import CONFIG_FILE, parse_container
+from nodeagent.machine.published_ports_from_disk import CONFIG_FILE, parse_container
 
 
 class ExpectedServices(TypedDict, total=False):

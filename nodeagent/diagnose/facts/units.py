@@ -1,6 +1,6 @@
 """Facts about a node's systemd units, about cloud-init, and about the agent's files.
 
-The properties of all units are the source `units` in spec_and_status.py. This module has what needs
+The properties of all units are the source `units` in common.py. This module has what needs
 a separate read: the last lines of the journal, process states and file modes. The keys are part of
 the format of bundles (`diagnose --bundle`), which other releases read: add some, and rename none.
 """

@@ -16,7 +16,7 @@ from nodeagent.diagnose.facts.baseline_diff import capture_context, find_baselin
 from nodeagent.diagnose.facts.engine_config import options_in, parse_daemon_json
 from nodeagent.diagnose.facts.units import read_process
 from nodeagent.errors import HostError
-from nodeagent.features.services import publish_drained_nodes, publish_unschedulable
+from nodeagent.features.services import drained_nodes_for_diagnose, lost_tasks_for_diagnose
 from nodeagent.machine import stored_containers
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject, short_hostname
@@ -203,7 +203,9 @@ def _why_missing(tasks: list[JsonObject], desired: int, now: float) -> tuple[str
 def _missing_tasks_on_worker(context: Context) -> list[MissingTasks]:
     """Return a worker's view, one entry per service; what the managers have published wins."""
     key = KvKeys(context.spec.key_prefix).unschedulable_tasks if context.spec else ""
-    unschedulable, names = publish_unschedulable.parse(read_consul_key(context, key) if key else "")
+    unschedulable, names = lost_tasks_for_diagnose.parse(
+        read_consul_key(context, key) if key else ""
+    )
     missing = (
         *_just_stopped_services(context),
         *_locally_failing_services(context, names),
@@ -255,7 +257,7 @@ def _locally_failing_services(context: Context, known_names: dict[str, str]) -> 
 
 
 def _unschedulable_services(
-    context: Context, unschedulable: list[publish_unschedulable.UnschedulableService]
+    context: Context, unschedulable: list[lost_tasks_for_diagnose.UnschedulableService]
 ) -> list[MissingTasks]:
     """Return the services whose tasks have left this node and cannot be scheduled elsewhere."""
     own_name = short_hostname(context.probes.hostname())
@@ -284,7 +286,7 @@ def _out_of_service(context: Context) -> list[OutOfService]:
     if context.spec is not None:
         record = read_consul_key(context, KvKeys(context.spec.key_prefix).drained_nodes)
         own_name = short_hostname(context.probes.hostname())
-        for node, (availability, since) in publish_drained_nodes.parse(record).items():
+        for node, (availability, since) in drained_nodes_for_diagnose.parse(record).items():
             add("node", node, availability, since, is_new=node == own_name and since > baseline.at)
     for service in _try_engine_query(context, "/services") or ():
         replicas, earlier = (

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from nodeagent.converge.changes import Change
 from nodeagent.features.drain import legacy_move_label, service_updates
-from nodeagent.features.drain.move_records import PORTS
+from nodeagent.features.drain.saved_rollback_specs import PORTS
 from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine import json_text
 from nodeagent.machine.model import JsonObject

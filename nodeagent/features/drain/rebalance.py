@@ -16,7 +16,7 @@ from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.plan import Plan, change, done
 from nodeagent.features.drain import node_drain, service_updates
-from nodeagent.features.drain.move_records import BALANCE
+from nodeagent.features.drain.saved_rollback_specs import BALANCE
 from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine import records
 from nodeagent.machine.model import Entry, SwarmNode

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import DeleteKeys
-from nodeagent.features.drain import legacy_moves, move_records, service_updates
+from nodeagent.features.drain import legacy_moves, saved_rollback_specs, service_updates
 from nodeagent.features.drain.node_drain import NO_SUITABLE_NODE, Drain
 from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import Entries
@@ -72,11 +72,11 @@ def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> 
     On a node that is drained by force, a new task that is merely slow is not cancelled.
     """
     record = workload.record
-    if record is None or move_records.PORTS in record.causes:
+    if record is None or saved_rollback_specs.PORTS in record.causes:
         return True  # it is the owner's update, and ends as they have configured
     if workload.move_error:
         return False
-    if move_records.BALANCE in record.causes:
+    if saved_rollback_specs.BALANCE in record.causes:
         return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_TIMEOUT_S
     for drain in drains:
         if drain.cordon is None or drain.is_stopped or not drain.has_moved(workload):

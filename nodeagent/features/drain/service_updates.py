@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.converge.changes import Change
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.service_and_node_updates import UpdateService
-from nodeagent.features.drain.move_records import MoveRecord, spec_digest
+from nodeagent.features.drain.saved_rollback_specs import MoveRecord, spec_digest
 from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm_services import force_update_counter, with_force_update

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from nodeagent.features.drain import legacy_move_label
-from nodeagent.features.drain.move_records import MoveRecord
+from nodeagent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode, short_hostname
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update_counter

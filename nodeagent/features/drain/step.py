@@ -25,7 +25,7 @@ from nodeagent.features.drain import (
     service_selection,
     service_with_tasks,
 )
-from nodeagent.features.drain.move_records import MoveRecord
+from nodeagent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.machine.protocols import Host

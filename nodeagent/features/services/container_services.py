@@ -23,7 +23,11 @@ from nodeagent.machine.model import (
     RESERVED_SERVICE_NAMES,
     JsonObject,
 )
-from nodeagent.machine.parse_container_ports import SETTING_PREFIX, PublishedPort, RunningContainer
+from nodeagent.machine.published_ports_from_disk import (
+    SETTING_PREFIX,
+    PublishedPort,
+    RunningContainer,
+)
 
 # The interval of the TCP check on a port. That a container has stopped is noticed without it,
 # unless no agent runs here.

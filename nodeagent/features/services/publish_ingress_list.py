@@ -16,12 +16,12 @@ from functools import partial
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
-from nodeagent.features.services import publish_drained_nodes, publish_unschedulable
+from nodeagent.features.services import drained_nodes_for_diagnose, lost_tasks_for_diagnose
 from nodeagent.features.services.container_services import is_known_setting, parse_setting_key
 from nodeagent.machine import background_thread, json_text
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
-from nodeagent.machine.parse_container_ports import Containers, PublishedPort, RunningContainer
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.published_ports_from_disk import Containers, PublishedPort, RunningContainer
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import KvKeys
 
@@ -130,8 +130,8 @@ class IngressPublisher:
         if now - self._nodes_seen_at < MIN_NODES_INTERVAL_S:
             return False
         self._nodes_seen_at = now
-        publish_drained_nodes.publish(self.host, KvKeys(spec.key_prefix))
-        publish_unschedulable.publish(self.host, KvKeys(spec.key_prefix))
+        drained_nodes_for_diagnose.publish(self.host, KvKeys(spec.key_prefix))
+        lost_tasks_for_diagnose.publish(self.host, KvKeys(spec.key_prefix))
         return True
 
     def _wake_for_updates(self) -> None:

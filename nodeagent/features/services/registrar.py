@@ -19,10 +19,10 @@ from nodeagent.features.services import publish_ingress_list
 from nodeagent.features.services.container_services import PublishedService, derive_services
 from nodeagent.machine import background_thread
 from nodeagent.machine.model import ABSENT, RegisteredContainer
-from nodeagent.machine.parse_container_ports import Containers, RunningContainer
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.published_ports_from_disk import Containers, RunningContainer
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul.node_registration import node_token_digest
+from nodeagent.steps.consul.register_node_services import node_token_digest
 from nodeagent.steps.node import identity
 from nodeagent.steps.records.kv_keys import KvKeys
 

@@ -24,6 +24,12 @@ from typing import TYPE_CHECKING, Any
 from nodeagent import paths
 from nodeagent.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine import consul_responses, json_text
+from nodeagent.machine.adapters.api_error_types import (
+    NOT_CONSUL,
+    REQUEST_ERRORS,
+    ApiError,
+    error_status,
+)
 from nodeagent.machine.adapters.consul_services import (
     nodes_with_service,
     parse_service,
@@ -32,12 +38,6 @@ from nodeagent.machine.adapters.consul_services import (
     services_by_node,
 )
 from nodeagent.machine.adapters.consul_tls_handshake import certificate_error
-from nodeagent.machine.adapters.http_errors import (
-    NOT_CONSUL,
-    REQUEST_ERRORS,
-    ApiError,
-    error_status,
-)
 from nodeagent.machine.model import (
     ConsulSelf,
     Entries,

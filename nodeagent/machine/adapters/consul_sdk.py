@@ -28,7 +28,7 @@ import urllib3
 from consul.callback import CB
 
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters.http_errors import ApiError, NotConsulError
+from nodeagent.machine.adapters.api_error_types import ApiError, NotConsulError
 from nodeagent.machine.adapters.http_session import DirectSession
 from nodeagent.machine.consul_responses import is_consul_page
 
@@ -136,7 +136,7 @@ class ConsulClient(consul.Consul):  # type: ignore[misc]
 def open_client(
     connections: ConsulConnections, port: int, token: str, timeout_s: float
 ) -> Iterator[ConsulClient]:
-    """Yield a client whose calls raise only `http_errors.REQUEST_ERRORS`."""
+    """Yield a client whose calls raise only `api_error_types.REQUEST_ERRORS`."""
     try:
         yield ConsulClient(connections, port, token, timeout_s)
     except consul.ConsulException as error:

@@ -1,7 +1,7 @@
 """Watches the files in which the user's Engine stores the state of its containers.
 
-machine/parse_container_ports.py explains what is read from them, and why. The kernel reports each
-new file (inotify(7)), so no work is done while nothing changes.
+machine/published_ports_from_disk.py explains what is read from them, and why. The kernel reports
+each new file (inotify(7)), so no work is done while nothing changes.
 
 A container's health is in its file only up to Engine 24. So the Engine is also queried, as long as
 there is a container with a HEALTHCHECK.
@@ -20,9 +20,9 @@ from time import monotonic
 from inotify_simple import Event, INotify, flags
 
 from nodeagent import paths
+from nodeagent.machine.adapters.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.adapters.engine_client_factory import EngineSocket
-from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
-from nodeagent.machine.parse_container_ports import (
+from nodeagent.machine.published_ports_from_disk import (
     CONFIG_FILE,
     ContainersCallback,
     RunningContainer,

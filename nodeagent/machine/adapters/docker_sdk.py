@@ -27,7 +27,7 @@ from docker.errors import DockerException, StreamParseError
 from docker.transport import UnixHTTPAdapter
 
 from nodeagent.machine import json_text
-from nodeagent.machine.adapters.http_errors import ApiError
+from nodeagent.machine.adapters.api_error_types import ApiError
 from nodeagent.machine.adapters.http_session import DirectSession, unwrapped_errors
 
 BASE_URL = "http+docker://localhost"  # what the SDK calls any Unix socket
@@ -107,7 +107,7 @@ class EngineClient(docker.APIClient, DirectSession):
 def open_client(
     socket: Path, timeout_s: float | None, api_version: str = DEFAULT_DOCKER_API_VERSION
 ) -> Iterator[EngineClient]:
-    """Yield a client whose calls raise only `http_errors.REQUEST_ERRORS`, and close it afterwards.
+    """Yield a client whose calls raise only `api_error_types.REQUEST_ERRORS`, then close it.
 
     No connection is kept, so the next client also reaches a daemon that has a new socket.
     """

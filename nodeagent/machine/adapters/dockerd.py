@@ -1,7 +1,7 @@
 """Inspects the dockerd executable and has it validate options, without touching the running daemon.
 
 It implements `EngineProgram` of machine/docker_protocols.py. The facts about dockerd that other
-code needs, too, are in machine/dockerd_cli.py.
+code needs, too, are in machine/dockerd_invocation.py.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodeagent.errors import HostError
-from nodeagent.machine import dockerd_cli
+from nodeagent.machine import dockerd_invocation
 from nodeagent.machine.adapters.subprocesses import run, version_output
 from nodeagent.machine.model import CommandWord
 
@@ -47,7 +47,7 @@ class _ProgramFacts:
 class Dockerd:
     """The program behind docker.service."""
 
-    def __init__(self, candidates: Sequence[Path] = dockerd_cli.PROGRAMS) -> None:
+    def __init__(self, candidates: Sequence[Path] = dockerd_invocation.PROGRAMS) -> None:
         self._candidates = candidates
         self._facts: _ProgramFacts | None = None
 
@@ -66,7 +66,7 @@ class Dockerd:
             return None
         if self._facts is None or self._facts.program != program:
             output = version_output(str(program.path))
-            self._facts = _ProgramFacts(program, dockerd_cli.parse_version_output(output))
+            self._facts = _ProgramFacts(program, dockerd_invocation.parse_version_output(output))
         return self._facts
 
     def version(self) -> str:
@@ -96,11 +96,11 @@ class Dockerd:
         program = self._find_program()
         if program is None:
             return "there is no dockerd"
-        if dockerd_cli.major_minor(self.version()) < dockerd_cli.VALIDATE_SINCE:
+        if dockerd_invocation.major_minor(self.version()) < dockerd_invocation.VALIDATE_SINCE:
             flags = [word.text for word in command[1:]]
             return _start_as_nobody(program.path, flags, options)
         try:
-            run(*dockerd_cli.validate_command(program.path, command, options))
+            run(*dockerd_invocation.validate_command(program.path, command, options))
         except HostError as error:
             if error.__cause__:  # it could not be run, or has timed out
                 raise
@@ -113,7 +113,7 @@ class Dockerd:
         So names of networks that are gone may be among them, which does no harm here.
         """
         try:
-            contents = Path(data_root, dockerd_cli.NETWORK_DB).read_bytes()
+            contents = Path(data_root, dockerd_invocation.NETWORK_DB).read_bytes()
         except FileNotFoundError:
             return ()
         except OSError as error:

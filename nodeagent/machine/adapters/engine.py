@@ -18,6 +18,12 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.errors import HostError, NoAnswer, Secret, without_tokens
+from nodeagent.machine.adapters.api_error_types import (
+    REQUEST_ERRORS,
+    SHAPE_ERRORS,
+    ApiError,
+    error_status,
+)
 from nodeagent.machine.adapters.engine_client_factory import EngineSocket
 from nodeagent.machine.adapters.engine_responses import (
     parse_swarm_info,
@@ -25,13 +31,7 @@ from nodeagent.machine.adapters.engine_responses import (
     stream_error,
 )
 from nodeagent.machine.adapters.files import replacing
-from nodeagent.machine.adapters.http_errors import (
-    REQUEST_ERRORS,
-    SHAPE_ERRORS,
-    ApiError,
-    error_status,
-)
-from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_invocation import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import (
     Container,
     ContainerState,
@@ -42,7 +42,7 @@ from nodeagent.machine.model import (
     effective_options,
     short_hostname,
 )
-from nodeagent.machine.parse_container_ports import RunningContainer, parse_service
+from nodeagent.machine.published_ports_from_disk import RunningContainer, parse_service
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.errors import HostError, NoAnswer
+from nodeagent.machine.adapters.api_error_types import REQUEST_ERRORS, SHAPE_ERRORS, ApiError
 from nodeagent.machine.adapters.engine_client_factory import EngineSocket
-from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS, SHAPE_ERRORS, ApiError
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.engine_images import ImageStore, StoredImage
 from nodeagent.machine.model import JsonObject

@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from nodeagent import paths
 from nodeagent.errors import HostError
+from nodeagent.machine.adapters.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.adapters.engine_client_factory import EngineSocket
 from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
 from nodeagent.machine.overlay_fdb import (
     FdbEntry,
     Neighbour,

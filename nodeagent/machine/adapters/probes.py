@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.errors import HostError, without_tokens
 from nodeagent.machine import boltdb, json_text
+from nodeagent.machine.adapters.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.adapters.clock import SystemClock
-from nodeagent.machine.adapters.http_errors import REQUEST_ERRORS
 from nodeagent.machine.adapters.subprocesses import version_output
 from nodeagent.machine.probe_protocol import (
     COMMAND_TIMEOUT_S,

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 
 from nodeagent import paths
 from nodeagent.errors import RefusedError
-from nodeagent.machine.dockerd_cli import major_minor
+from nodeagent.machine.dockerd_invocation import major_minor
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.operations.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.preflight import MIN_PYTHON
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.node import dns
@@ -207,10 +207,10 @@ def _describe_later_changes(
 def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
     """Return the names of the options that daemon.json would get, ignoring the Engine's flags."""
     try:
-        present = engine_options.parse(facts.daemon_json or None)
+        present = daemon_json_merge.parse(facts.daemon_json or None)
     except ValueError:
         return "its daemon.json cannot be read"
-    record = engine_options.EngineOptionsRecord.parse(None)
-    merged = engine_options.merge(cluster.engine, (dns.ADDRESS,), present, record, {}, {})
+    record = daemon_json_merge.EngineOptionsRecord.parse(None)
+    merged = daemon_json_merge.merge(cluster.engine, (dns.ADDRESS,), present, record, {}, {})
     names = [name for name, value in merged.options.items() if present.get(name) != value]
     return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

@@ -33,7 +33,7 @@ from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_state import ConsulState
 from nodeagent.steps.engine import network_db
 from nodeagent.steps.engine import step as engine
-from nodeagent.steps.node import identity, kernel_memory_accounting
+from nodeagent.steps.node import enable_memory_cgroup, identity
 from nodeagent.steps.swarm import mode
 
 log = logging.getLogger(__name__)
@@ -121,7 +121,7 @@ def _diff_classic_swarm_image(spec: NodeSpec, state: membership.MembershipState)
 
 # A node's steps, as far as they can run without a cluster.
 _BAKE_STEPS = (
-    replace(kernel_memory_accounting.STEP, requires=()),
+    replace(enable_memory_cgroup.STEP, requires=()),
     Step("consul", requires=(), observe=consul.observe, diff=_diff_consul_program),
     replace(engine.STEP, requires=()),
 )

@@ -45,7 +45,7 @@ from nodeagent.operations.recover.recovery_state import UNKNOWN_SWARM_STATE, Rec
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
 from nodeagent.steps.consul import step as consul
-from nodeagent.steps.swarm.lost_worker_tokens import NEW_TOKEN_COMMAND
+from nodeagent.steps.swarm.report_lost_acl_tokens import NEW_TOKEN_COMMAND
 
 Say = Callable[[str], None]  # shows a line to the operator
 

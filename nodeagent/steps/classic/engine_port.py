@@ -33,10 +33,10 @@ from nodeagent.converge.changes import (
 from nodeagent.converge.cluster_changes import IssueCertificate
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.dockerd_invocation import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Certificate, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import (
     ENGINE_CERTIFICATE_LIFETIME_S,
@@ -348,7 +348,7 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
 
 def _check_engine_unit(state: EnginePortState) -> Plan | None:
     """Block if docker.service gives dockerd options that rule out a TLS port; otherwise None."""
-    flags = engine_options.parse_flags(state.engine.command)
+    flags = daemon_json_merge.parse_flags(state.engine.command)
     config_file = flags.get("config-file")
     if config_file is not None and config_file.values != (str(paths.DAEMON_JSON),):
         return block(
@@ -369,11 +369,11 @@ def _check_engine_unit(state: EnginePortState) -> Plan | None:
 def _uses_socket_activation(state: EnginePortState) -> bool:
     """Whether dockerd uses the sockets that systemd passes to it; True if that is unknown."""
     try:
-        options = engine_options.parse(state.daemon_json)
+        options = daemon_json_merge.parse(state.daemon_json)
         hosts = options.get("hosts", ())
     except ValueError:
         return True  # the step `engine` reports what is wrong with it
-    flags = engine_options.parse_flags(state.engine.command)
+    flags = daemon_json_merge.parse_flags(state.engine.command)
     if "hosts" in flags:
         hosts = flags["hosts"].values
     if not state.engine.command:

@@ -34,7 +34,7 @@ from nodeagent.converge.plan import Plan, block, change, done, wait
 from nodeagent.errors import HostError, Secret
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, ManagerInfo, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port
@@ -240,7 +240,7 @@ def container_definitions(
             f"--heartbeat={HEARTBEAT_S}s",
             f"--ttl={REGISTRATION_TTL_S}s",
             "--delay=0s",
-            engine_options.CLUSTER_STORE_URL,
+            daemon_json_merge.CLUSTER_STORE_URL,
         ),
         binds=(),
         config_sha256=_config_digest("", token),
@@ -271,7 +271,7 @@ def _manager_command(address: str) -> tuple[str, ...]:
         f"--tlscert={_CONTAINER_TLS_DIRECTORY}/{paths.ENGINE_CERTIFICATE.name}",
         f"--tlskey={_CONTAINER_TLS_DIRECTORY}/{paths.ENGINE_CERTIFICATE.name}",
         f"--heartbeat={HEARTBEAT_S}s",
-        engine_options.CLUSTER_STORE_URL,
+        daemon_json_merge.CLUSTER_STORE_URL,
     )
 
 

@@ -33,10 +33,10 @@ from nodeagent.converge.changes import (
     WriteFile,
 )
 from nodeagent.converge.plan import Plan, block, change, done, wait
-from nodeagent.machine import dockerd_cli
+from nodeagent.machine import dockerd_invocation
 from nodeagent.machine.model import EngineInfo, SwarmInfo
-from nodeagent.spec import daemon_json_rules, engine_options
-from nodeagent.spec.engine_options import EngineOptionsRecord, Options
+from nodeagent.spec import daemon_json_merge, daemon_json_rules
+from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 from nodeagent.steps.engine import network_db
 from nodeagent.steps.engine.engine_state import (
     ROUTINE_LOG_LINE,
@@ -54,7 +54,7 @@ RELOAD_DEADLINE_S = 10.0
 
 def begin_change(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
     """Validate the options `merged`, and write them to daemon.json as unconfirmed."""
-    text = engine_options.dump(merged)
+    text = daemon_json_merge.dump(merged)
     if record.failed_attempt == _attempt_digest(state, text):
         return _keep_last_good_file(state, record)
     if state.candidate != text:
@@ -78,7 +78,7 @@ def begin_change(state: EngineState, record: EngineOptionsRecord, merged: Option
 
 def _attempt_digest(state: EngineState, text: str) -> str:
     """Return the digest of an attempt: the Engine's version, the current file and the new text."""
-    return engine_options.digest(state.daemon_json, text, state.version)
+    return daemon_json_merge.digest(state.daemon_json, text, state.version)
 
 
 def _keep_last_good_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
@@ -116,8 +116,8 @@ def _is_reverted_before_restart(
         return False
     if not action.at_s or state.is_restarted:
         return False
-    good_options = engine_options.parse(record.good_text)
-    return engine_options.is_same(good_options, merged)
+    good_options = daemon_json_merge.parse(record.good_text)
+    return daemon_json_merge.is_same(good_options, merged)
 
 
 def _write_new_file(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
@@ -130,7 +130,7 @@ def _write_new_file(state: EngineState, record: EngineOptionsRecord, merged: Opt
         changes.append(mark_pending("reload", state))
     else:
         changes.append(mark_restart_pending())
-    text = engine_options.dump(merged)
+    text = daemon_json_merge.dump(merged)
     changes.append(WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
     changes.append(RemoveFile(paths.OPTIONS_CANDIDATE))
     return change(*changes)
@@ -144,7 +144,7 @@ def _unconfirmed_record(
     If the current file is unconfirmed too, a rollback restores the one that worked before both.
     """
     file_options = state.file_options
-    flat_file = engine_options.flatten(file_options)
+    flat_file = daemon_json_merge.flatten(file_options)
     current_ours: Options = {}
     for key, value in flat_file.items():
         if record.is_ours(key, value):
@@ -155,13 +155,13 @@ def _unconfirmed_record(
     if _is_file_unconfirmed(state, record):
         kept = record.good_options
         good = record.good_text
-    text = engine_options.dump(merged)
+    text = daemon_json_merge.dump(merged)
     return EngineOptionsRecord(
-        options=engine_options.our_options(merged, file_options, record),
+        options=daemon_json_merge.our_options(merged, file_options, record),
         previous_options=current_ours,
         good_options=kept,
         good_text=good,
-        unconfirmed_digest=engine_options.digest(text),
+        unconfirmed_digest=daemon_json_merge.digest(text),
         attempt=_attempt_digest(state, text),
         confirmed_at=record.confirmed_at,
     )
@@ -177,7 +177,7 @@ def _is_reload_enough(state: EngineState, merged: Options) -> bool:
     if has_started_with_it and not state.mode.is_classic:
         return True
     may_have_store = state.has_store or state.info is None
-    return engine_options.is_reloadable(state.file_options, merged, has_store=may_have_store)
+    return daemon_json_merge.is_reloadable(state.file_options, merged, has_store=may_have_store)
 
 
 def roll_back(state: EngineState, record: EngineOptionsRecord) -> Plan:
@@ -310,7 +310,7 @@ def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
         # Somebody has restarted it, with another file.
         return change(mark_pending("restart", state))
     info = state.info
-    if info is not None and engine_options.loses_dns_in_reload(info.version):
+    if info is not None and daemon_json_merge.loses_dns_in_reload(info.version):
         has_started_with_file = state.confirmed_run == run_digest(state, state.file_options)
         mismatch = _first_mismatch(state, record, info)
         if has_started_with_file and mismatch is None:
@@ -403,14 +403,14 @@ def run_digest(state: EngineState, options: Options) -> str:
     It says which options this run of the Engine has started with, or has reloaded since.
     """
     text = json.dumps(options, sort_keys=True)
-    return f"{engine_options.digest(text)} {state.unit.invocation}\n"
+    return f"{daemon_json_merge.digest(text)} {state.unit.invocation}\n"
 
 
 def _is_file_unconfirmed(state: EngineState, record: EngineOptionsRecord) -> bool:
     """Whether daemon.json is a new file that the Engine has not yet been seen to run with."""
     if not record.unconfirmed_digest:
         return False
-    return record.unconfirmed_digest == engine_options.digest(state.daemon_json)
+    return record.unconfirmed_digest == daemon_json_merge.digest(state.daemon_json)
 
 
 def _is_swarm_member(state: EngineState, swarm: SwarmInfo) -> bool:
@@ -427,7 +427,7 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
 
     dockerd prints the reason as plain text, and one of its threads may log a line after that.
     """
-    crash = dockerd_cli.last_crash_message(journal)
+    crash = dockerd_invocation.last_crash_message(journal)
     if crash:
         return f"it crashed: {crash}"
     newest_first = journal[::-1]
@@ -482,8 +482,8 @@ def _swarm_mismatch(state: EngineState, info: EngineInfo) -> _Mismatch | None:
         return None
     firewall = info.options.get("firewall-backend")
     options = {**file_options, "firewall-backend": firewall}
-    flags = engine_options.parse_flags(state.unit.command)
-    flag_values = engine_options.flag_values(flags)
+    flags = daemon_json_merge.parse_flags(state.unit.command)
+    flag_values = daemon_json_merge.flag_values(flags)
     if not daemon_json_rules.has_swarm_incompatible_firewall(options, flag_values, info.version):
         return None
     return _Mismatch(
@@ -497,14 +497,14 @@ def _option_mismatch(
     state: EngineState, record: EngineOptionsRecord, info: EngineInfo
 ) -> _Mismatch | None:
     """Return the first of our options that the Engine has another value for."""
-    flat_file = engine_options.flatten(state.file_options)
+    flat_file = daemon_json_merge.flatten(state.file_options)
     for name, value in flat_file.items():
         if not record.is_ours(name, value):
             continue
         shown = info.options.get(name, value)  # GET /info does not show them all
-        if engine_options.normalize_for_comparison(
+        if daemon_json_merge.normalize_for_comparison(
             shown
-        ) != engine_options.normalize_for_comparison(value):
+        ) != daemon_json_merge.normalize_for_comparison(value):
             return _Mismatch(
                 name,
                 f"the Engine runs with {name} {json.dumps(shown)} although {paths.DAEMON_JSON} "
@@ -534,7 +534,7 @@ def _containers_with_older_log_settings(
     state: EngineState, record: EngineOptionsRecord, driver: str
 ) -> list[str]:
     """Return the containers that were created before our options, and have other log settings."""
-    our_opts = engine_options.log_opts(record.options)
+    our_opts = daemon_json_merge.log_opts(record.options)
     containers: list[str] = []
     for name, log in state.logs:
         is_older = log.created_at < record.confirmed_at

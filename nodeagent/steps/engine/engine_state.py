@@ -15,9 +15,9 @@ from nodeagent import paths
 from nodeagent.errors import HostError
 from nodeagent.machine.model import EngineInfo, LogSettings, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.address import node_address
-from nodeagent.spec.engine_options import Options
+from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import network_db
 from nodeagent.steps.node import dns
@@ -113,7 +113,7 @@ class EngineState:
     @property
     def file_options(self) -> Options:
         """The options in daemon.json; raises ValueError if it cannot be read."""
-        return engine_options.parse(self.daemon_json)
+        return daemon_json_merge.parse(self.daemon_json)
 
     @property
     def pending_action(self) -> PendingAction | None:
@@ -168,7 +168,7 @@ class EngineState:
     def deadline_s(self) -> float:
         """How long this Engine may take to start."""
         usual_s = START_DEADLINE_S
-        if engine_options.has_cluster_store(self.daemon_json):
+        if daemon_json_merge.has_cluster_store(self.daemon_json):
             usual_s = START_WITH_STORE_DEADLINE_S
         extra_s = min(self.unit.cpu_s * EXTRA_S_PER_CPU_S, MAX_EXTRA_S)
         return usual_s + extra_s
@@ -222,7 +222,7 @@ def _observe_files_and_unit(host: Host) -> EngineState:
 
 def _with_program_checks(state: EngineState, host: Host) -> EngineState:
     """Add whether dockerd supports Consul and accepts the candidate; no Engine has to run."""
-    if engine_options.has_cluster_store(state.daemon_json):
+    if daemon_json_merge.has_cluster_store(state.daemon_json):
         has_consul = host.engine_program.has_consul()
         state = replace(state, has_consul=has_consul)
     if state.candidate is not None and state.unit.exists:
@@ -263,7 +263,7 @@ def _with_journal(state: EngineState, host: Host) -> EngineState:
     state = replace(state, journal=_last_two_starts(lines))
     if not state.has_broken_network_db:
         return state
-    data_root = engine_options.data_root(state.daemon_json, state.unit.command)
+    data_root = daemon_json_merge.data_root(state.daemon_json, state.unit.command)
     db_path = data_root / network_db.DB_FILE
     has_copy = host.files.exists(network_db.moved_path(db_path))
     return replace(

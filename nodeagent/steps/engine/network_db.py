@@ -16,7 +16,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import RenameOutsideSandbox, RestartUnit
 from nodeagent.converge.plan import Plan, block, change
-from nodeagent.machine.dockerd_cli import NETWORK_DB
+from nodeagent.machine.dockerd_invocation import NETWORK_DB
 
 DB_FILE = NETWORK_DB  # below the Engine's data-root
 BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}

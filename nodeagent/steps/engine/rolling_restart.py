@@ -1,10 +1,10 @@
 """The step `restart`: restarts the cluster's Engines one at a time, without losing a quorum.
 
 A restart is needed when the step `engine` has written new options, when `kernel` has written a new
-command line, or when the Swarm has a wrong name for this node (`swarm/hostname_mismatch.py`). A
-member of the Swarm waits here until it holds the cluster's restart lock, restarts its Engine or
-reboots, and releases the lock when it is a healthy member again. The lock belongs to a Consul
-session, so a holder that dies loses it.
+command line, or when the Swarm has a wrong name for this node
+(`swarm/restart_on_wrong_hostname.py`). A member of the Swarm waits here until it holds the
+cluster's restart lock, restarts its Engine or reboots, and releases the lock when it is a healthy
+member again. The lock belongs to a Consul session, so a holder that dies loses it.
 
 Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
 two Engines restart together. So a server does not rely on the lock alone: it restarts its own
@@ -29,7 +29,7 @@ from nodeagent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.update_records import UpdateSlot
-from nodeagent.steps.swarm import hostname_mismatch, mode
+from nodeagent.steps.swarm import mode, restart_on_wrong_hostname
 
 # Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
 # keeps using CPU time may take longer (`engine_state.MAX_EXTRA_S`). A machine that dies loses its
@@ -52,7 +52,7 @@ class RestartState:
     is_going_down: bool = False  # the reboot has been requested
     store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
     updated_node: str = ""  # another node that is being updated; see features/updates/
-    hostname: hostname_mismatch.HostnameState = hostname_mismatch.HostnameState()
+    hostname: restart_on_wrong_hostname.HostnameState = restart_on_wrong_hostname.HostnameState()
 
     @property
     def is_restart_due(self) -> bool:
@@ -79,7 +79,7 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         managers={},
         needs_reboot=_is_reboot_due(spec, host),
         is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
-        hostname=hostname_mismatch.observe(host),
+        hostname=restart_on_wrong_hostname.observe(host),
     )
     if host.files.exists(paths.CLUSTER_STORE_MISSED):
         is_classic = _is_classic(spec, host)
@@ -154,7 +154,7 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
     if state.store_missed and not state.is_restart_due:  # the step `engine` handles it next round
         return wait("the Engine's restart, because it has started without its store")
     hostname = state.hostname
-    corrections = hostname_mismatch.plan_restart(hostname)
+    corrections = restart_on_wrong_hostname.plan_restart(hostname)
     if corrections:
         return change(*corrections)
     key = KvKeys(spec.key_prefix).restart_lock

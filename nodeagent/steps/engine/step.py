@@ -1,7 +1,7 @@
 """The step `engine`: runs the user's Engine with the spec's options, in addition to the owner's.
 
 `engine_state.py` observes the Engine and its files. `diff` merges the spec's options into
-daemon.json, by the rules of `spec/engine_options.py`, and refuses what this Engine does not
+daemon.json, by the rules of `spec/daemon_json_merge.py`, and refuses what this Engine does not
 support. `config_rollback.py` then has the Engine run with the new file, or restores the old one.
 """
 
@@ -11,9 +11,9 @@ from nodeagent import paths
 from nodeagent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit, WriteFile
 from nodeagent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.machine import dockerd_cli
-from nodeagent.spec import daemon_json_rules, engine_options
-from nodeagent.spec.engine_options import EngineOptionsRecord, Options
+from nodeagent.machine import dockerd_invocation
+from nodeagent.spec import daemon_json_merge, daemon_json_rules
+from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback
 from nodeagent.steps.engine.engine_state import EngineState, observe
@@ -91,7 +91,7 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
     """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
-        if version and dockerd_cli.major_minor(version) < MIN_VERSION:
+        if version and dockerd_invocation.major_minor(version) < MIN_VERSION:
             return block(
                 f"Docker Engine {version} is too old",
                 fix=f"install {MIN_VERSION[0]}.{MIN_VERSION[1]} or newer",
@@ -108,16 +108,20 @@ def _merge_options(
     that is gone after a reboot, so a `cluster-store` that is in the file already stays there.
     """
     file_options = state.file_options
-    flags = engine_options.parse_flags(state.unit.command)
+    flags = daemon_json_merge.parse_flags(state.unit.command)
     classic: Options = {}
     if state.mode.is_classic:
-        is_in_file = file_options.get("cluster-store") == engine_options.CLUSTER_STORE_URL
+        is_in_file = file_options.get("cluster-store") == daemon_json_merge.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
-        classic = engine_options.classic_swarm_options(state.address, has_store=has_store)
-    has_mtu_option = dockerd_cli.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
+        classic = daemon_json_merge.classic_swarm_options(state.address, has_store=has_store)
+    has_mtu_option = (
+        dockerd_invocation.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
+    )
     is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
     mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
-    merged = engine_options.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)
+    merged = daemon_json_merge.merge(
+        spec.engine, state.dns, file_options, record, flags, classic, mtu
+    )
     if merged.conflict:
         is_classic_option = merged.conflicting_key in classic
         code: ReasonCode = "classic-option-conflict" if is_classic_option else ""
@@ -127,7 +131,7 @@ def _merge_options(
         state.version,
         has_consul=state.has_consul,
         is_classic=state.mode.is_classic,
-        flags=engine_options.flag_values(flags),
+        flags=daemon_json_merge.flag_values(flags),
     )
     if refusal:
         return block(refusal, fix=fix)
@@ -168,7 +172,7 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
             f"{paths.DAEMON_JSON} or {paths.ENGINE_RECORD} cannot be read: {error}",
             fix=f"correct {paths.DAEMON_JSON}, or rm {paths.ENGINE_RECORD}; then try again",
         )
-    owner_options = engine_options.without_our_options(file_options, record)
+    owner_options = daemon_json_merge.without_our_options(file_options, record)
     if owner_options != file_options:
         return _restore_owner_options(state, owner_options)
     if state.pending_action is not None and state.unit.is_active:
@@ -188,12 +192,12 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
 def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
     """Write daemon.json with only the owner's options; remove it if they had no such file."""
     restart = config_rollback.mark_pending("restart", state)
-    if state.original is None and engine_options.is_same(owner_options, {}):
+    if state.original is None and daemon_json_merge.is_same(owner_options, {}):
         return change(restart, RemoveFile(paths.DAEMON_JSON))
-    text = engine_options.dump(owner_options)
+    text = daemon_json_merge.dump(owner_options)
     if state.original is not None:
-        original_options = engine_options.parse(state.original)
-        if engine_options.is_same(original_options, owner_options):
+        original_options = daemon_json_merge.parse(state.original)
+        if daemon_json_merge.is_same(original_options, owner_options):
             text = state.original
     return change(restart, WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
 

@@ -100,7 +100,7 @@ class KvKeys:
         return f"{self.prefix}engine-restart"
 
     def move_record(self, service_id: str) -> str:
-        """The last update of this service by a server: see features/drain/move_records.py."""
+        """The last update of this service by a server (saved_rollback_specs.py)."""
         return f"{self.moves}{service_id}"
 
     def refused_update(self, service_id: str) -> str:

@@ -11,8 +11,8 @@ is no lock, because every change here can be made twice without harm. The acting
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
 again (`saved_labels.py`), makes nodes register again that the Swarm wrongly lists as down
-(`stale_node_status.py`), and reports workers whose tokens Consul has lost
-(`lost_worker_tokens.py`).
+(`reconnect_falsely_down.py`), and reports workers whose tokens Consul has lost
+(`report_lost_acl_tokens.py`).
 
 The problems that this step sees are other nodes', so after an error its own node stays ready, and
 the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
@@ -54,11 +54,11 @@ from nodeagent.steps.records.drain_records import supports_drains
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import (
     absent_nodes,
-    lost_worker_tokens,
     mode,
     overlay_mtu,
+    reconnect_falsely_down,
+    report_lost_acl_tokens,
     saved_labels,
-    stale_node_status,
     swarm_nodes,
 )
 from nodeagent.steps.swarm.members_state import (
@@ -223,12 +223,12 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
         return wait("Consul to give this server a vote")
     # This comes before old entries are removed, because they have the labels to restore.
     changes = [*_restore_labels_and_report_removals(spec, state)]
-    changes += stale_node_status.reconnect(state)
+    changes += reconnect_falsely_down.reconnect(state)
     if state.acting != state.node:
         if changes:
             return change(*changes)
         acting = state.acting or "nobody yet"
-        return done(f"{acting} manages the members", notice=lost_worker_tokens.notice(state))
+        return done(f"{acting} manages the members", notice=report_lost_acl_tokens.notice(state))
     if state.min_quorum != spec.servers:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
@@ -249,7 +249,7 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
     return done(
         summary,
         is_pending=_is_change_expected(spec, state),
-        notice=lost_worker_tokens.notice(state),
+        notice=report_lost_acl_tokens.notice(state),
     )
 
 

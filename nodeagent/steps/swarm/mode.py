@@ -17,11 +17,11 @@ from typing import Literal
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.machine.dockerd_cli import major_minor
+from nodeagent.machine.dockerd_invocation import major_minor
 from nodeagent.machine.model import CommandWord, EngineInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import engine_options
-from nodeagent.spec.engine_options import CLUSTER_STORE_REMOVED_IN
+from nodeagent.spec import daemon_json_merge
+from nodeagent.spec.daemon_json_merge import CLUSTER_STORE_REMOVED_IN
 from nodeagent.spec.spec import Spec
 
 Kind = Literal["classic", "native"]
@@ -83,7 +83,7 @@ def data_root(host: Host) -> Path:
     with contextlib.suppress(HostError):
         command = host.systemd.unit(paths.ENGINE_UNIT).command
     daemon_json = host.files.read(paths.DAEMON_JSON)
-    return engine_options.data_root(daemon_json, command)
+    return daemon_json_merge.data_root(daemon_json, command)
 
 
 def cluster_mode_key(spec: Spec) -> str:

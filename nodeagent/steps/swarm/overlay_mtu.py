@@ -19,11 +19,11 @@ from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile, WriteFile
 from nodeagent.converge.cluster_changes import UpdateRecord
 from nodeagent.converge.grace_period import GracePeriod
-from nodeagent.machine.dockerd_cli import major_minor
+from nodeagent.machine.dockerd_invocation import major_minor
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import interface_with_address, node_address
-from nodeagent.spec.engine_options import DRIVER_MTU
+from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm.swarm_nodes import Registrations

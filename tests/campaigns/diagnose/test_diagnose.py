@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.spec.engine_options import DRIVER_MTU
+from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from tests.campaigns.diagnose.nodes import OTHERS, Nodes
 from tests.lab import cluster, images
 from tests.lab.diagnosis import diagnose, paused, wait_healthy

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from tests.lab import cluster, images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import LabError, Waiting, wait_until
@@ -461,7 +461,7 @@ def judge(row: Row, flavour: str, run: Run) -> None:
     if outcome.restarts is not None:
         assert run.starts == outcome.restarts, said["changes"]
     old, new = (
-        engine_options.parse((text or b"").decode("utf-8", "surrogateescape"))
+        daemon_json_merge.parse((text or b"").decode("utf-8", "surrogateescape"))
         for text in (run.old, run.new)
     )
     assert new == {**old, **outcome.adds}

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from nodeagent import paths
-from nodeagent.spec.engine_options import DRIVER_MTU
+from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from tests.lab import cluster, pages
 from tests.lab.backups import wait_members
 from tests.lab.diagnosis import wait_healthy

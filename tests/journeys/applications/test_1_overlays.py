@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
-from nodeagent.spec.engine_options import DRIVER_MTU
+from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from tests.lab import backups, overlay_fdb
 from tests.lab.lab import Lab, Machine
 from tests.lab.mtu import SIZE, carrying, fetched

@@ -26,7 +26,7 @@ from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
 from tests.lab.units import engine_pid
 from tests.unit.agent.test_metrics import promtool, samples
-from tests.unit.operations.test_export_as_compose import read_by_compose
+from tests.unit.operations.test_system_containers_as_compose import read_by_compose
 
 KEYS = ("name", "role", "state", "sentence")  # of a node in `status --cluster --json`
 OWNED = "/etc/nodeagent /var/lib/nodeagent /etc/docker /opt/nodeagent /etc/systemd/system"

@@ -13,7 +13,7 @@ from nodeagent import paths
 from nodeagent.converge.changes import Change, ReloadUnit
 from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.steps.classic import membership
 from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, killed_at_each_change, killer
@@ -227,7 +227,7 @@ def test_an_engine_upgraded_beyond_classic_swarm_starts_all_the_same(
         assert machine.engine_is_up
         options = json.loads(machine.engine.runs_with or "")
         assert not options.keys() & {
-            *engine_options.CLUSTER_STORE_OPTIONS,
+            *daemon_json_merge.CLUSTER_STORE_OPTIONS,
             "tlsverify",
             "live-restore",
         }

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodeagent import paths
-from nodeagent.diagnose.facts import Context, spec_and_status
+from nodeagent.diagnose.facts import Context, common
 from nodeagent.diagnose.facts import units as units_facts
 from nodeagent.machine.probe_protocol import Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -25,7 +25,7 @@ RUNS = {
 
 def read(name: str, probes: FakeProbes) -> Any:
     """What the source of this name says of a machine."""
-    for source in (*units_facts.SOURCES, *spec_and_status.SOURCES):
+    for source in (*units_facts.SOURCES, *common.SOURCES):
         if source.name == name:
             return source.read(Context(probes))
     raise KeyError(name)

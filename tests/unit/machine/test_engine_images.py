@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.errors import HostError
+from nodeagent.machine.adapters.api_error_types import ApiError
 from nodeagent.machine.adapters.engine_client_factory import EngineSocket
 from nodeagent.machine.adapters.engine_images import DockerImages, is_pulled
-from nodeagent.machine.adapters.http_errors import ApiError
 from nodeagent.machine.engine_images import ImageStore
 from nodeagent.machine.model import JsonObject
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Secret
-from nodeagent.machine import dockerd_cli
+from nodeagent.machine import dockerd_invocation
 from nodeagent.machine.model import (
     CommandWord,
     EngineInfo,
@@ -20,9 +20,9 @@ from nodeagent.machine.model import (
     SwarmInfo,
     SwarmNode,
 )
-from nodeagent.machine.parse_container_ports import RunningContainer
+from nodeagent.machine.published_ports_from_disk import RunningContainer
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.steps.swarm import mode
 from tests.unit.simulation.certificates import trust_each_other
 from tests.unit.simulation.swarm import Swarm
@@ -99,7 +99,7 @@ class FakeEngine:
         options = {"log-driver": "json-file", "live-restore": False, "labels": [], "debug": False}
         for name in options.keys() - self.hidden_options:
             options[name] = configured.get(name, options[name])
-        for name in engine_options.CLUSTER_STORE_OPTIONS:
+        for name in daemon_json_merge.CLUSTER_STORE_OPTIONS:
             options[name] = self.store.get(name, "")
         version = self.machine.program.installed_version
         return EngineInfo(version, options, self._swarm_info(), self.own_name or self.machine.name)
@@ -119,7 +119,7 @@ class FakeEngine:
         if is_start or not self.store:
             self.store = {
                 name: configured[name]
-                for name in engine_options.CLUSTER_STORE_OPTIONS
+                for name in daemon_json_merge.CLUSTER_STORE_OPTIONS
                 if name in configured
             }
 
@@ -128,8 +128,8 @@ class FakeEngine:
         configured = json.loads(self.machine.files.read(paths.DAEMON_JSON) or "{}")
         if "cluster-store" not in configured:
             return ""
-        version = dockerd_cli.major_minor(self.machine.program.installed_version)
-        if version >= engine_options.CLUSTER_STORE_REMOVED_IN:
+        version = dockerd_invocation.major_minor(self.machine.program.installed_version)
+        if version >= daemon_json_merge.CLUSTER_STORE_REMOVED_IN:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():
             return "discovery initialization failed (discovery service not supported)"

@@ -14,7 +14,7 @@ from nodeagent.spec import cluster_secrets
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_runtime
 from nodeagent.steps.node import dns
-from nodeagent.steps.node.kernel_memory_accounting import CGROUP, SWAP_V2
+from nodeagent.steps.node.enable_memory_cgroup import CGROUP, SWAP_V2
 from tests.unit.simulation.certificates import PKI, server_secrets, worker_secrets
 from tests.unit.simulation.classic_manager import FakeManager
 from tests.unit.simulation.clock import FakeClock

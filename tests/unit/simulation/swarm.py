@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.parse_container_ports import RunningContainer
+from nodeagent.machine.published_ports_from_disk import RunningContainer
 from tests.unit.simulation.orchestrator import Orchestrator
 
 

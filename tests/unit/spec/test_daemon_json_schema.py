@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.errors import SpecError
-from nodeagent.spec import engine_options
+from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.daemon_json_schema import (
     ADDED_IN,
     KEY_BY_FLAG,
@@ -50,7 +50,7 @@ def cluster(*lines: str) -> Cluster:
 def test_options_are_taken_as_daemon_json_has_them(line: str, options: Any) -> None:
     spec = cluster(line)
     assert spec.engine.options == options
-    assert engine_options.parse(engine_options.dump(options)) == options, (
+    assert daemon_json_merge.parse(daemon_json_merge.dump(options)) == options, (
         "or it is written for ever"
     )
     assert parse(json.dumps(dump(spec)), "node.yaml", Cluster) == spec

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.diagnose.facts import engine_config
 from nodeagent.errors import SpecError
-from nodeagent.spec import engine_options, spec
+from nodeagent.spec import daemon_json_merge, spec
 
 LARGER = 8  # times as large
 # Of the times, which differ by a half from run to run; what grows with the square takes 64 times.
@@ -22,7 +22,7 @@ def options(text: str) -> str:
     """Return what is wrong with this text of daemon.json, or ""; diagnose reads it, too."""
     engine_config.parse_daemon_json(text)
     try:
-        engine_options.parse(text)
+        daemon_json_merge.parse(text)
     except ValueError as error:
         return str(error)
     return ""

@@ -14,7 +14,7 @@ import pytest
 from nodeagent import paths
 from nodeagent.commands.changes import parse_time
 from nodeagent.diagnose.baseline import record_baseline
-from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.revert_file import revert_file
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import Item, Snapshot

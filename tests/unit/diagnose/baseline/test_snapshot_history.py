@@ -12,11 +12,11 @@ import pytest
 from nodeagent.diagnose.baseline import (
     change_report,
     describe_change,
-    peer_baseline,
+    digest_for_peers,
     snapshot_history,
 )
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
-from nodeagent.diagnose.baseline.peer_baseline import BaselineDigest
+from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import (
     Difference,
@@ -96,7 +96,7 @@ def test_what_cannot_be_read_counts_as_nothing(text: str) -> None:
         )
         is None
     )
-    assert peer_baseline.parse_changes(text) == (0, [])
+    assert digest_for_peers.parse_changes(text) == (0, [])
 
 
 def test_a_change_has_the_time_at_which_it_was_first_seen() -> None:
@@ -157,5 +157,5 @@ def test_a_digest_has_no_text_and_nothing_of_one_machine_or_secret() -> None:
 def test_a_digest_that_unpacks_to_gigabytes_is_none() -> None:
     text = json.dumps(["worker1", 1, {}, ["x" * 20_000_000]])
     packed = base64.b64encode(zlib.compress(text.encode())).decode()
-    assert len(packed) < peer_baseline.MAX_PACKED_BYTES
+    assert len(packed) < digest_for_peers.MAX_PACKED_BYTES
     assert BaselineDigest.parse(packed) is None

@@ -13,7 +13,7 @@ from nodeagent.features.services.container_services import (
     PublishedService,
     derive_services,
 )
-from nodeagent.machine.parse_container_ports import PublishedPort, RunningContainer
+from nodeagent.machine.published_ports_from_disk import PublishedPort, RunningContainer
 
 REDIS = RunningContainer(
     id="4f5a",

@@ -11,11 +11,15 @@ import pytest
 from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
-from nodeagent.features.services import publish_drained_nodes, publish_unschedulable
+from nodeagent.features.services import drained_nodes_for_diagnose, lost_tasks_for_diagnose
 from nodeagent.features.services.publish_ingress_list import IngressPublisher, dump, parse
 from nodeagent.features.services.registrar import GRACE_S
 from nodeagent.machine.model import INGRESS_ID_PREFIX, JsonObject, Op
-from nodeagent.machine.parse_container_ports import PublishedPort, RunningContainer, parse_service
+from nodeagent.machine.published_ports_from_disk import (
+    PublishedPort,
+    RunningContainer,
+    parse_service,
+)
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.update_records import UpdateSlot
 from tests.unit.clusters.native import ready_cluster
@@ -193,10 +197,10 @@ def drain(world: World, availability: str = "drain") -> tuple[Machine, str]:
     return server, worker.name
 
 
-def recorded_drains(server: Machine) -> publish_drained_nodes.DrainedNodes:
-    publish_drained_nodes.publish(server.host, KEYS)
+def recorded_drains(server: Machine) -> drained_nodes_for_diagnose.DrainedNodes:
+    drained_nodes_for_diagnose.publish(server.host, KEYS)
     entry = server.host.consul.get(KEYS.drained_nodes).get(KEYS.drained_nodes)
-    return publish_drained_nodes.parse(entry.value if entry else "")
+    return drained_nodes_for_diagnose.parse(entry.value if entry else "")
 
 
 def test_who_is_drained_is_recorded_with_the_time_at_which_it_was_first_seen(world: World) -> None:
@@ -244,10 +248,10 @@ def test_a_service_that_a_node_has_lost_is_recorded_until_it_runs(
     if next_state:
         orchestrator.tasks.append(Task("db", 1, "", next_state, True, "no suitable node", "1"))
 
-    def lost_services() -> list[publish_unschedulable.UnschedulableService]:
+    def lost_services() -> list[lost_tasks_for_diagnose.UnschedulableService]:
         publisher(server).publish_all()
         entry = server.host.consul.get(KEYS.unschedulable_tasks).get(KEYS.unschedulable_tasks)
-        return publish_unschedulable.parse(entry.value if entry else "").services
+        return lost_tasks_for_diagnose.parse(entry.value if entry else "").services
 
     expected = [(name, "db", error, "", server.host.clock.now())] if error else []
     assert lost_services() == expected

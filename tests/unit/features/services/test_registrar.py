@@ -15,7 +15,7 @@ from nodeagent.errors import HostError
 from nodeagent.features.services.registrar import GRACE_S, RESYNC_S, Registrar
 from nodeagent.machine import background_thread
 from nodeagent.machine.model import CONTAINER_ID_PREFIX, JsonObject
-from nodeagent.machine.parse_container_ports import (
+from nodeagent.machine.published_ports_from_disk import (
     ContainersCallback,
     PublishedPort,
     RunningContainer,

@@ -23,7 +23,7 @@ from nodeagent.steps.consul import step as consul
 from nodeagent.steps.consul.consul_config import render
 from nodeagent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState
 from nodeagent.steps.consul.step import HANG_GRACE_S, OUTDATED_KEYS, SERVER_METADATA, SYSTEM_ENGINE
-from nodeagent.steps.node import identity, kernel_memory_accounting
+from nodeagent.steps.node import enable_memory_cgroup, identity
 from tests.unit.expect import assert_golden, plan_lines
 from tests.unit.fakes import NOW, FakeWeb, Machine, World, make_spec
 
@@ -490,7 +490,7 @@ def machine_in_engine() -> Machine:
 
 
 def cycle(machine: Machine) -> Cycle:
-    steps = (identity.STEP, kernel_memory_accounting.STEP, secret_files.STEP, consul.STEP)
+    steps = (identity.STEP, enable_memory_cgroup.STEP, secret_files.STEP, consul.STEP)
     return run_cycle(machine.spec, machine.host, steps, lambda _: None)
 
 

@@ -19,8 +19,8 @@ from nodeagent.converge.plan import Plan
 from nodeagent.errors import HostError
 from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_rules, engine_options
-from nodeagent.spec.engine_options import Options
+from nodeagent.spec import daemon_json_merge, daemon_json_rules
+from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.engine import config_rollback, engine_state
 from nodeagent.steps.engine import step as engine
@@ -250,7 +250,7 @@ def started(state: EngineState) -> EngineState:
         return replace(
             state,
             confirmed_run=config_rollback.run_digest(
-                state, engine_options.parse(state.daemon_json)
+                state, daemon_json_merge.parse(state.daemon_json)
             ),
         )
     return state
@@ -458,7 +458,7 @@ def test_the_docker_snap_is_not_taken_for_no_engine() -> None:
 def test_a_slow_engine_is_not_taken_for_one_that_hangs() -> None:
     """With new options and no answer after two minutes; what it did meanwhile tells them apart."""
     file = json.dumps(STOCK)
-    record = json.dumps({**json.loads(OURS), "trial": engine_options.digest(file), "good": "{}"})
+    record = json.dumps({**json.loads(OURS), "trial": daemon_json_merge.digest(file), "good": "{}"})
     began = replace(RUNNING, active="activating", started_at_s=1000.0)
     state = replace(RIGHT, unit=began, info=None, record=record, now_s=1120.0)
     write_record = "do write /var/lib/nodeagent/engine-options.json"
@@ -1204,7 +1204,7 @@ def test_a_native_swarms_engine_may_have_tls_of_its_owners() -> None:
 
 def test_what_a_classic_swarm_no_longer_needs_is_taken_out_again() -> None:
     options = {**NO_STORE, **STORE_OPTIONS}
-    ours = {"options": engine_options.flatten(options), "since": 1.0}
+    ours = {"options": daemon_json_merge.flatten(options), "since": 1.0}
     state = replace(WITH_QUORUM, daemon_json=json.dumps(options), record=json.dumps(ours))
     assert file_after(replace(state, mode=Mode("native")), DEFAULT) == STOCK
 
@@ -1243,7 +1243,7 @@ EMPTY: dict[str, object] = {}
 def test_what_a_running_engine_takes_over(
     old: Options, new: Options, has_store: bool, reloadable: bool
 ) -> None:
-    assert engine_options.is_reloadable(old, new, has_store=has_store) == reloadable
+    assert daemon_json_merge.is_reloadable(old, new, has_store=has_store) == reloadable
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.machine.model import Op
-from nodeagent.spec.engine_options import DRIVER_MTU
+from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import overlay_mtu
 from tests.unit.clusters.native import cluster, converge, ready_cluster

@@ -13,7 +13,7 @@ import re
 import zlib
 from dataclasses import dataclass
 
-from nodeagent.diagnose.baseline import classify_changes, describe_change
+from nodeagent.diagnose.baseline import change_topics, describe_change
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
@@ -104,7 +104,7 @@ def _is_comparable(subject: str, name: str, item: Item) -> bool:
         ):
             return False
     if subject in _COMPARED_IF_IN_TOPIC:
-        return bool(classify_changes.topic_of_difference(Difference(subject, name, None, item)))
+        return bool(change_topics.topic_of_difference(Difference(subject, name, None, item)))
     return not ENGINE_BRIDGE.search(name)
 
 

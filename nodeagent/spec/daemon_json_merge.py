@@ -23,7 +23,7 @@ from typing import Annotated, Any
 
 from nodeagent import paths
 from nodeagent.machine import json_text, records
-from nodeagent.machine.dockerd_cli import major_minor
+from nodeagent.machine.dockerd_invocation import major_minor
 from nodeagent.machine.model import CommandWord
 from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
 from nodeagent.spec.spec import Engine, Log

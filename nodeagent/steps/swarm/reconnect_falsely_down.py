@@ -4,7 +4,8 @@ When an Engine returns about 15 s after it went away, its manager can mistake th
 session for that of the new one (swarmkit manager/dispatcher, `register`). The node then gets no
 tasks until it registers again. It does that when its connection breaks, so each manager cuts its
 connections from such a node. Nothing else is disturbed, and the Engine reconnects at once. This
-also corrects a manager that the leader has mistaken for another node (`hostname_mismatch.py`).
+also corrects a manager that the leader has mistaken for another node
+(`restart_on_wrong_hostname.py`).
 """
 
 from __future__ import annotations

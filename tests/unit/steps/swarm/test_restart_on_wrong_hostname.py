@@ -7,7 +7,7 @@ import pytest
 from nodeagent.converge.changes import Change, RestartUnit
 from nodeagent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.swarm.hostname_mismatch import GRACE_PERIOD_S
+from nodeagent.steps.swarm.restart_on_wrong_hostname import GRACE_PERIOD_S
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import World
 

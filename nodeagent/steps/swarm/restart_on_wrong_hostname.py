@@ -3,7 +3,7 @@
 During an election, a request can be forwarded by two managers. The leader then attributes it to the
 first of them (swarmkit ca/forward.go), and may list that manager with the name and the labels of
 the requesting node, until it registers again. The other managers make it do so
-(`stale_node_status.py`), unless it is their leader. Also, an Engine with a hostname of its own
+(`reconnect_falsely_down.py`), unless it is their leader. Also, an Engine with a hostname of its own
 (ProtectHostname=) keeps the one that the machine had when the Engine started.
 
 Tasks that are pinned to a name then run on the wrong machine. So the step `restart` restarts the

@@ -20,8 +20,8 @@ from nodeagent.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec, Spec, dump, parse
-from nodeagent.steps.node import identity, kernel_memory_accounting
-from nodeagent.steps.node.kernel_memory_accounting import (
+from nodeagent.steps.node import enable_memory_cgroup, identity
+from nodeagent.steps.node.enable_memory_cgroup import (
     ACCOUNTING_PARAMETERS,
     CGROUP,
     DROP_IN,
@@ -311,7 +311,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
     ],
 )
 def test_plan(spec: NodeSpec, state: KernelState, plan: list[str]) -> None:
-    assert plan_lines(kernel_memory_accounting.diff(spec, state)) == plan
+    assert plan_lines(enable_memory_cgroup.diff(spec, state)) == plan
 
 
 # -- what the spec says
@@ -456,7 +456,7 @@ class Droplet(Machine):
     def cycle(
         self, spec: NodeSpec = SPEC, apply: Callable[[Change, Host], None] | None = None
     ) -> StepResult:
-        steps = (identity.STEP, kernel_memory_accounting.STEP)
+        steps = (identity.STEP, enable_memory_cgroup.STEP)
         return run_cycle(spec, self.host, steps, lambda _: None, apply).results[1]
 
     def converge(self, spec: NodeSpec = SPEC) -> StepResult:
@@ -643,9 +643,9 @@ def test_a_node_of_a_classic_swarm_reboots_under_the_restart_lock() -> None:
 
 
 def test_a_member_of_a_swarm_reboots_under_the_restart_lock() -> None:
-    assert plan_lines(
-        kernel_memory_accounting.diff(SPEC, replace(RECORDED, is_swarm_member=True))
-    ) == ["done memory accounting is off (cgroup v2) until the reboot that turns it on"]
+    assert plan_lines(enable_memory_cgroup.diff(SPEC, replace(RECORDED, is_swarm_member=True))) == [
+        "done memory accounting is off (cgroup v2) until the reboot that turns it on"
+    ]
 
 
 def test_what_was_put_into_grub_is_taken_out_again_whenever_it_dies() -> None:
@@ -672,13 +672,11 @@ def undone(droplet: Droplet, die_after: int = 99) -> StepResult:
         die_after -= 1
         change.apply(host)
 
-    steps = (
-        replace(kernel_memory_accounting.STEP, requires=(), diff=kernel_memory_accounting.undo),
-    )
+    steps = (replace(enable_memory_cgroup.STEP, requires=(), diff=enable_memory_cgroup.undo),)
     return run_cycle(SPEC, droplet.host, steps, lambda _: None, apply).results[0]
 
 
-@pytest.mark.parametrize("marker", kernel_memory_accounting.CONTAINER_MARKERS)
+@pytest.mark.parametrize("marker", enable_memory_cgroup.CONTAINER_MARKERS)
 def test_a_container_is_known_by_its_marker_file(marker: str) -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[Path(marker)] = ""
@@ -765,4 +763,4 @@ def test_the_drop_in(linux: str, default: str, booted: str, tmp_path: Path) -> N
         check=True,
     )
     assert read.stdout.split() == booted.split()
-    assert kernel_memory_accounting._enables_accounting(read.stdout)
+    assert enable_memory_cgroup._enables_accounting(read.stdout)

@@ -8,9 +8,9 @@ import pytest
 
 from nodeagent import paths
 from nodeagent.converge.grace_period import GracePeriod
-from nodeagent.steps.swarm import stale_node_status
+from nodeagent.steps.swarm import reconnect_falsely_down
 from nodeagent.steps.swarm.members_state import MembersState
-from nodeagent.steps.swarm.stale_node_status import GRACE_PERIOD_S
+from nodeagent.steps.swarm.reconnect_falsely_down import GRACE_PERIOD_S
 from tests.unit.clusters.native import cluster, converge, cycle
 from tests.unit.steps.swarm.test_manage_members import HEALTHY, listed, off, swarm
 
@@ -63,7 +63,7 @@ MISTAKEN = called("server12", "worker21")
     ],
 )
 def test_who_is_made_to_register_again(state: MembersState, changes: tuple[str, ...]) -> None:
-    assert tuple(map(str, stale_node_status.reconnect(state))) == changes
+    assert tuple(map(str, reconnect_falsely_down.reconnect(state))) == changes
 
 
 def test_a_cluster_heals_itself() -> None:

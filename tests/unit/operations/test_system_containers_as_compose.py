@@ -14,7 +14,7 @@ from nodeagent import paths
 from nodeagent.diagnose.facts.engine import TOKEN_VARIABLE
 from nodeagent.errors import HostError
 from nodeagent.machine.probe_protocol import HttpResponse
-from nodeagent.operations import export_as_compose
+from nodeagent.operations import system_containers_as_compose
 from tests import programs
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.expect import assert_golden
@@ -70,20 +70,24 @@ def probes(*containers: dict[str, Any]) -> FakeProbes:
 
 
 def test_the_file() -> None:
-    text = export_as_compose.render(export_as_compose.inspect_containers(probes(CONSUL, JOIN)))
+    text = system_containers_as_compose.render(
+        system_containers_as_compose.inspect_containers(probes(CONSUL, JOIN))
+    )
     assert_golden("docker-compose.yml", text)
     assert CANARY not in text
 
 
 def test_a_node_without_containers_has_a_file_without_services() -> None:
     assert yaml.safe_load(
-        export_as_compose.render(export_as_compose.inspect_containers(probes()))
+        system_containers_as_compose.render(
+            system_containers_as_compose.inspect_containers(probes())
+        )
     ) == {"services": {}}
 
 
 def test_a_system_engine_that_does_not_answer_is_an_error() -> None:
     with pytest.raises(HostError, match="refused"):
-        export_as_compose.inspect_containers(FakeProbes())
+        system_containers_as_compose.inspect_containers(FakeProbes())
 
 
 def read_by_compose(text: str, file: Path) -> Any:
@@ -101,7 +105,9 @@ def read_by_compose(text: str, file: Path) -> Any:
 
 
 def test_docker_compose_reads_the_same(tmp_path: Path) -> None:
-    text = export_as_compose.render(export_as_compose.inspect_containers(probes(CONSUL, JOIN)))
+    text = system_containers_as_compose.render(
+        system_containers_as_compose.inspect_containers(probes(CONSUL, JOIN))
+    )
     services = read_by_compose(text, tmp_path / "docker-compose.yml")
     assert services["consul"]["command"] == ["agent", "-config-dir=/consul/config"]
     assert services["swarm-join"]["environment"] == {TOKEN_VARIABLE: "abc"}

@@ -12,8 +12,8 @@ import pytest
 from nodeagent import paths
 from nodeagent.machine.model import EngineInfo, ManagerInfo, Service, SwarmInfo
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul import node_registration
-from nodeagent.steps.consul.node_registration import ServicesState, desired_services
+from nodeagent.steps.consul import register_node_services
+from nodeagent.steps.consul.register_node_services import ServicesState, desired_services
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec
 
@@ -122,7 +122,7 @@ DOCKER = "do register service docker-engine in Consul"
     ],
 )  # fmt: skip
 def test_plan(spec: NodeSpec, state: ServicesState, plan: list[str]) -> None:
-    assert plan_lines(node_registration.diff(spec, state)) == plan
+    assert plan_lines(register_node_services.diff(spec, state)) == plan
 
 
 def test_every_service_has_a_check_that_can_fail() -> None:
@@ -150,7 +150,7 @@ def test_the_loop_updates_the_ttl_checks_of_what_has_no_port() -> None:
     by_ttl = {
         service.name for service in desired_services(SERVER, "10.10.0.11", ENGINE) if service.ttl_s
     }
-    assert by_ttl == set(node_registration.TTL_CHECKED_SERVICES)
+    assert by_ttl == set(register_node_services.TTL_CHECKED_SERVICES)
 
 
 def test_what_the_catalogue_reveals_of_a_token() -> None:
@@ -159,7 +159,7 @@ def test_what_the_catalogue_reveals_of_a_token() -> None:
     digests = set()
     for token in ("5e1f9a3c-0000-4000-8000-000000000001", "5e1f9a3c-0000-4000-8000-000000000002"):
         machine.files.write(paths.CONSUL_TOKENS, json.dumps({"serial": 0, "token": token}), 0o600)
-        digests.add(node_registration.node_token_digest(machine.files))
+        digests.add(register_node_services.node_token_digest(machine.files))
     assert len(digests) == 2
     assert all(re.fullmatch("[0-9a-f]{8}", digest) for digest in digests)
     assert not any(digest in token for digest in digests)

@@ -12,8 +12,8 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
-from nodeagent.commands.arguments import add_verb
 from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, HostError
 from nodeagent.machine import json_text
 
@@ -46,13 +46,15 @@ def run_compose(_arguments: argparse.Namespace) -> int:
     """Write the file to standard output; raises HostError when the System Engine is not there."""
     require_root("compose")
     from nodeagent.machine.adapters.probes import LocalProbes
-    from nodeagent.operations import export_as_compose
+    from nodeagent.operations import system_containers_as_compose
 
     consul = _own_consul()
     if consul.runtime == "unit":
-        text = export_as_compose.render_unit(consul.image)
+        text = system_containers_as_compose.render_unit(consul.image)
     else:
-        text = export_as_compose.render(export_as_compose.inspect_containers(LocalProbes()))
+        text = system_containers_as_compose.render(
+            system_containers_as_compose.inspect_containers(LocalProbes())
+        )
     sys.stdout.write(text)
     return Exit.OK
 
@@ -74,7 +76,7 @@ def run_consul(arguments: argparse.Namespace) -> int:
     """
     require_root("consul")
     from nodeagent.machine.adapters.files import LocalFiles
-    from nodeagent.machine.dockerd_cli import CONSUL_TOKEN_VARIABLE
+    from nodeagent.machine.dockerd_invocation import CONSUL_TOKEN_VARIABLE
     from nodeagent.steps.consul.consul_config import CONTAINER
 
     command = [str(paths.CONSUL_BINARY)]
