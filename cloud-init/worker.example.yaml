@@ -52,7 +52,7 @@ write_files:
 
     cloud-init runs this as `python3 bootstrap.py CONFIG.json`, with Python 3.9 or newer and nothing
     but its standard library, at every boot until it has succeeded. What it prints goes to
-    /var/log/cloud-init-output.log: a sentence per step, and on failure one with the fix. Running it
+    /var/log/cloud-init-output.log: a line per step, and on failure one with the fix. Running it
     again is harmless.
 
     apt runs in the background, and steps wait for it where they have to (wait_for_packages.py).
@@ -111,8 +111,8 @@ write_files:
         """It cannot go on; the message says why, and what to do."""
 
 
-    def say(sentence: str) -> None:
-        print(f"nodeagent: {sentence}", flush=True)
+    def say(message: str) -> None:
+        print(f"nodeagent: {message}", flush=True)
 
 
     def main(argv: list[str]) -> None:
@@ -126,8 +126,8 @@ write_files:
                 say("this user-data was installed before; what was changed since then stays")
                 clean(config)
                 sys.exit(0)
-            with ThreadPoolExecutor(1) as beside:  # whatever fails, apt is not cut off
-                packages = get_packages(config, program, beside)
+            with ThreadPoolExecutor(1) as executor:  # whatever fails, apt is not cut off
+                packages = get_packages(config, program, executor)
                 if lacks_venv(config):
                     packages.result()
                 code = install(get_program(config, program), config, program)
@@ -140,7 +140,7 @@ write_files:
         except BootstrapError as error:
             problem = str(error)
         except OSError as error:
-            problem = f"{error} (mend that, then run this again: python3 {' '.join(argv)})"
+            problem = f"{error} (fix that, then run this again: python3 {' '.join(argv)})"
         print(f"nodeagent: could not be installed: {problem}", file=sys.stderr, flush=True)
         sys.exit(1)
 
@@ -176,12 +176,14 @@ write_files:
         return code
 
 
-    def get_packages(config: dict[str, str], program: Path, beside: ThreadPoolExecutor) -> Future[None]:
+    def get_packages(
+        config: dict[str, str], program: Path, executor: ThreadPoolExecutor
+    ) -> Future[None]:
         """Have apt begin with what this machine lacks, as in a provider's plain image."""
         pending = program / "packages-pending"
         packages = missing_packages(config) if shutil.which("apt-get") else []  # or the agent says so
         if not packages and not pending.exists():
-            return beside.submit(lambda: None)
+            return executor.submit(lambda: None)
         program.mkdir(parents=True, exist_ok=True)
         lock = os.open(pending, os.O_RDWR | os.O_CREAT, 0o600)
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -194,7 +196,7 @@ write_files:
             finally:
                 os.close(lock)
 
-        return beside.submit(install_packages)
+        return executor.submit(install_packages)
 
 
     def missing_packages(config: dict[str, str]) -> list[str]:
@@ -363,9 +365,9 @@ write_files:
             run("configure packages", ["dpkg", "--configure", "-a"])  # else apt-get refuses
         if not packages:
             return
-        patient = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]
+        retries = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]
         # The agent starts the Engine, once it has its options (https://systemd.io/ENVIRONMENT/).
-        whole = ["env", "SYSTEMD_OFFLINE=1", *APT_GET.split(), "-y", *patient, "install", *packages]
+        whole = ["env", "SYSTEMD_OFFLINE=1", *APT_GET.split(), "-y", *retries, "install", *packages]
         recommended = [RECOMMENDED.format(engine)] if engine in packages else []
         what = f"install {', '.join(packages)}"
         try:

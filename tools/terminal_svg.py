@@ -10,7 +10,7 @@ COLOURS = {"ok": "#7ee787", "..": "#e3b341", "XX": "#ff7b72", "!!": "#ff7b72"}
 MARK = re.compile(r"(?<= )(ok|\.\.|XX|!!)(?= |$)")
 
 
-def picture(title: str, lines: list[str]) -> str:
+def render(title: str, lines: list[str]) -> str:
     """Return an SVG of these lines; words of two letters that are marks get their colour."""
     width = max(80, *(len(line) for line in lines)) * COLUMN + 2 * MARGIN
     height = len(lines) * ROW + BAR + MARGIN

@@ -163,7 +163,7 @@ def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Pat
         "from nodeagent.machine.adapters import steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
-        "common.ask_steps(rows.append)\n"
+        "common.query_step_states(rows.append)\n"
         f"print(rows, [name for name in {HEAVY!r} if name in sys.modules])"
     )
     assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"

@@ -59,7 +59,7 @@ def main() -> int:
 
 def _write_pictures(server: Machine) -> None:
     lines = demo.typed(server, "nodeagent status --cluster", "nodeagent status")
-    (DOCS / "demo.svg").write_text(terminal_svg.picture(f"root@{server.name}", lines), "utf-8")
+    (DOCS / "demo.svg").write_text(terminal_svg.render(f"root@{server.name}", lines), "utf-8")
     timeline = server.run("nodeagent", "timeline", "--cluster", "--svg", "-").stdout
     (DOCS / "timeline.svg").write_text(timeline, "utf-8")
 

@@ -39,7 +39,7 @@ from nodeagent.steps.swarm import swarm_nodes
 NO_RESTART_DROP_IN = "[Service]\nRestart=no\n"
 # What a demoted node waits for.
 AWAITED_DEMOTION = "the Swarm's managers to accept this node as a worker"
-ADD_SERVER_FIX = "boot another server, or bring back one that is away"
+ADD_SERVER_FIX = "boot another server, or start one that is down"
 
 
 # -- the record that this node and the servers exchange

@@ -15,7 +15,7 @@ from nodeagent.converge import pause
 from nodeagent.converge.cycle import Cycle, StepResult
 from nodeagent.diagnose.report import Paint
 from nodeagent.machine.protocols import Files
-from tests.unit.clusters.garbling import TEXTS, with_wrong_place
+from tests.unit.clusters.garbling import TEXTS, with_wrong_value
 from tests.unit.fakes import Machine
 
 READY = Cycle((StepResult("quorum", "done", "3 servers"), StepResult("swarm", "done", "member")))
@@ -64,7 +64,7 @@ def test_no_file_ends_who_shows_it(path: Path, written: Machine) -> None:
     wrong_values: list[Any] = [None, [], {}, "x", 7, -1, 1e308, True, "nan", "9" * 5000]
     garbled = list(TEXTS.values())
     for wrong in wrong_values:
-        garbled += with_wrong_place(text, wrong)
+        garbled += with_wrong_value(text, wrong)
     for each in garbled:
         written.files.texts[path] = each
         show(written.files)

@@ -511,7 +511,7 @@ def test_one_log_line_for_each_new_message(rig: Build, caplog: pytest.LogCapture
 def test_the_nodes_checks_in_consul_follow_the_truth(rig: Build) -> None:
     agent = rig(*STEPS)
     agent.run(2)
-    ttl_checks = agent.machine.consul.vouched
+    ttl_checks = agent.machine.consul.ttl_checks
     assert ttl_checks == {"nodeagent:nodeagent": "passing", "nodeagent:docker-engine": "passing"}
     agent.machine.files.texts[paths.DAEMON_JSON] = "{"
     assert agent.run(agent.cycles + 1).is_blocked
@@ -536,7 +536,7 @@ def test_a_node_that_is_blocked_early_on_says_so_to_consul(
     """Others would read that its agent is silent, and that its last status was: ready."""
     agent = rig(*STEPS)
     agent.run(2)
-    ttl_checks = agent.machine.consul.vouched
+    ttl_checks = agent.machine.consul.ttl_checks
     ttl_checks.clear()
     break_later(agent, lambda _: change(agent))
     assert message in agent.run(agent.cycles + 3).message
@@ -546,11 +546,11 @@ def test_a_node_that_is_blocked_early_on_says_so_to_consul(
 def test_a_ready_node_updates_its_ttl_checks_before_they_expire(rig: Build) -> None:
     agent = rig(*STEPS)
     agent.run(2)
-    agent.machine.consul.vouched.clear()
+    agent.machine.consul.ttl_checks.clear()
     began = agent.clock.t
     agent.run(agent.cycles + 2)
     assert agent.clock.t - began < 90
-    assert agent.machine.consul.vouched["nodeagent:nodeagent"] == "passing"
+    assert agent.machine.consul.ttl_checks["nodeagent:nodeagent"] == "passing"
 
 
 def test_a_paused_node_whose_consul_is_to_change_updates_its_ttl_checks(rig: Build) -> None:
@@ -558,9 +558,9 @@ def test_a_paused_node_whose_consul_is_to_change_updates_its_ttl_checks(rig: Bui
     agent.run(2)
     pause.begin(agent.machine.host, "root", "a look")
     agent.machine.files.texts[paths.CONSUL_CONFIG] = "{}"
-    agent.machine.consul.vouched.clear()
+    agent.machine.consul.ttl_checks.clear()
     assert agent.run(agent.cycles + 2).paused
-    assert agent.machine.consul.vouched["nodeagent:docker-engine"] == "passing"
+    assert agent.machine.consul.ttl_checks["nodeagent:docker-engine"] == "passing"
 
 
 class Watched:

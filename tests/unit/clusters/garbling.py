@@ -187,7 +187,7 @@ def with_wrong_field(text: str, number: int, wrong: str) -> str:
     return "{" + ", ".join(members) + "}"
 
 
-def with_wrong_place(text: str, wrong: Any) -> Iterator[str]:
+def with_wrong_value(text: str, wrong: Any) -> Iterator[str]:
     """Yield JSON with another value at one position at a time, for all positions at any depth."""
     data = json.loads(text)
     for key_path in _key_paths(data):

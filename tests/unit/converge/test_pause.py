@@ -63,7 +63,7 @@ def test_a_paused_node_that_is_right_says_so_and_is_left_alone(tmp_path: Path) -
         message["STATUS"] for message in machine.systemd.notifications if "STATUS" in message
     ][-1:]
     assert status.startswith("paused since 2023-11-14 22:30:00 UTC by alice (disks are slow); noth")
-    assert machine.consul.vouched == {
+    assert machine.consul.ttl_checks == {
         service_id("nodeagent"): "warning",
         service_id("docker-engine"): "passing",
     }

@@ -71,7 +71,7 @@ class FakeConsul:
         self.world = machine.world
         self.registered: dict[str, Service] = {}  # by the service's id
         self.containers: dict[str, JsonObject] = {}  # their services, by their ids
-        self.vouched: dict[str, Health] = {}  # the status of each TTL check, by the service's id
+        self.ttl_checks: dict[str, Health] = {}  # the status of each TTL check, by the service's id
         self.loaded_files: dict[Path, str] = {}  # as they were at the last start or reload
         self.reloads = 0
         self.is_server = machine.given_spec.is_server  # as of its last start
@@ -456,7 +456,7 @@ class FakeConsul:
     def _passes(self, service: Service) -> bool:
         """Whether the service's health check passes: a connection, or its TTL check's status."""
         if not service.tcp:
-            return self.vouched.get(service.id, "passing") == "passing"
+            return self.ttl_checks.get(service.id, "passing") == "passing"
         if service.port == paths.CLASSIC_MANAGER_PORT:
             return self.machine.system_engine.has_running(membership.MANAGER_CONTAINER)
         return self.machine.engine_is_up
@@ -483,7 +483,7 @@ class FakeConsul:
         self._require(f"service:{service_id.removeprefix(SERVICE_ID_PREFIX)}", "write")
         self.registered.pop(service_id, None)
         self.machine.files.remove(_SERVICES / service_id)
-        self.vouched.pop(service_id, None)
+        self.ttl_checks.pop(service_id, None)
 
     def container_services(self) -> Mapping[str, RegisteredContainer]:
         rules = self._own_rules()
@@ -504,7 +504,7 @@ class FakeConsul:
         service = self.registered.get(service_id)
         if service is None or not service.ttl_s:
             raise HostError(f"renew the check of {service_id} in", "Consul", "500 has no TTL check")
-        self.vouched[service_id] = health
+        self.ttl_checks[service_id] = health
 
     # The key-value store, and the sessions that hold locks in it.
 

@@ -285,7 +285,7 @@ class FakeEngine:
             id=engine.node_id,
             name=swarm.mistaken.get(name) or engine.own_name or name,
             role="manager" if is_manager else "worker",
-            state="ready" if is_up and name not in swarm.unheard else "down",
+            state="ready" if is_up and name not in swarm.falsely_down else "down",
             availability=swarm.availability(name),
             address=engine.advertised_address,
             is_reachable=is_manager and is_up,

@@ -29,7 +29,7 @@ class FakeNetwork:
         self.is_resolved_listening = False  # at the address for DNS
         self.other_dns_listeners: tuple[Listener, ...] = ()  # the owner's programs on port 53
         self.extra_interfaces: tuple[Interface, ...] = ()
-        self.open_places: set[str] = set()  # ports of containers, each as ip:port
+        self.open_endpoints: set[str] = set()  # ports of containers, each as ip:port
         self.knocked_at: set[str] = set()
 
     def interfaces(self) -> tuple[Interface, ...]:
@@ -70,7 +70,7 @@ class FakeNetwork:
         if port == "8301":
             return any(machine.consul_is_up for machine in machines)
         if port != "2377":
-            return endpoint in self.open_places
+            return endpoint in self.open_endpoints
         return any(
             machine.given_spec.is_server and machine.engine.is_reachable for machine in machines
         )
@@ -83,7 +83,7 @@ class FakeNetwork:
         for swarm in self.machine.world.swarms.values():
             for machine in self.machine.world.machines.values():
                 if machine.address == address:
-                    swarm.unheard.discard(machine.name)
+                    swarm.falsely_down.discard(machine.name)
                     if machine.name != min(swarm.managers, default=""):  # the leader has none
                         swarm.mistaken.pop(machine.name, None)
 

@@ -29,7 +29,7 @@ class Swarm:
     node_labels: dict[str, dict[str, str]] = field(default_factory=dict)  # by the node's name
     lacking: int = 0  # tasks that its services are to have and do not
     is_slow: bool = False  # a drained node's tasks are still there
-    unheard: set[str] = field(default_factory=set)  # listed as down, until they connect again
+    falsely_down: set[str] = field(default_factory=set)  # listed as down, until they connect again
     mistaken: dict[str, str] = field(default_factory=dict)  # managers' wrong names, just as long
     tasks: dict[str, int] = field(default_factory=dict)  # how many run, by the node's name
 

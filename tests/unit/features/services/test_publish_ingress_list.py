@@ -111,7 +111,7 @@ def test_each_node_that_answers_is_there_once(world: World) -> None:
     for name in ("server11", "worker21", "worker22"):
         machine = world.machines[name]
         if name != "worker22":  # to which the Swarm does not pass it on
-            machine.network.open_places.add(f"{machine.address}:8080")
+            machine.network.open_endpoints.add(f"{machine.address}:8080")
         registrar = make(machine)
         registrar.set_containers(())
         for _ in range(2):
@@ -127,7 +127,7 @@ def test_each_node_that_answers_is_there_once(world: World) -> None:
 
 def test_a_service_that_is_gone_goes(world: World) -> None:
     worker = world.machines["worker21"]
-    worker.network.open_places.add(f"{worker.address}:8080")
+    worker.network.open_endpoints.add(f"{worker.address}:8080")
     manager = publisher(world.machines["server11"])
     manager.publish_services()
     registrar = make(worker)

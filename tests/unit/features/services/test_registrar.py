@@ -50,7 +50,7 @@ class FakeContainers:
 def worker() -> Machine:
     """One with its own token, on which a container answers at its port."""
     worker = ready_cluster().machines["worker21"]
-    worker.network.open_places.add(ENDPOINT)
+    worker.network.open_endpoints.add(ENDPOINT)
     return worker
 
 
@@ -92,7 +92,7 @@ def test_nothing_is_taken_out_before_the_containers_are_known(worker: Machine) -
 
 
 def test_a_port_is_waited_for(worker: Machine) -> None:
-    worker.network.open_places.clear()
+    worker.network.open_endpoints.clear()
     registrar = make(worker)
     registrar.set_containers((WEB,))
     began = worker.clock.t
@@ -101,7 +101,7 @@ def test_a_port_is_waited_for(worker: Machine) -> None:
         assert statuses(worker) == ({} if closed_s < GRACE_S else {ID: ["critical"]})
         assert pause_s <= max(closed_s / 19, 0.02), "it is noticed soon"
         worker.clock.t += pause_s
-    worker.network.open_places.add(ENDPOINT)
+    worker.network.open_endpoints.add(ENDPOINT)
     assert registrar.reconcile() == RESYNC_S
     assert statuses(worker) == {ID: ["passing"]}
 

@@ -72,7 +72,7 @@ WAS_WORKER = replace(
 )
 OUT = replace(BASE, swarm=SwarmInfo(), nodes=None)
 GONE = replace(OUT, containers={}, consul_answers=False, leader="", entries=None, services=())
-FEW = "fix boot another server, or bring back one that is away"
+FEW = "fix boot another server, or start one that is down"
 FEW_OR_FORCE = f"{FEW}; or nodeagent leave --without-quorum"
 
 

@@ -661,7 +661,7 @@ def test_who_asks_about_many_feeds_the_watchdog() -> None:
 def test_somebody_acts_while_no_server_is_ready() -> None:
     world = cluster()
     for machine in world.machines.values():
-        machine.consul.vouched = dict.fromkeys(machine.consul.vouched, "warning")
+        machine.consul.ttl_checks = dict.fromkeys(machine.consul.ttl_checks, "warning")
     states = [
         manage_members.observe(machine.spec, machine.host) for machine in world.machines.values()
     ]

@@ -70,10 +70,10 @@ def test_a_cluster_heals_itself() -> None:
     world = cluster(workers=1)
     converge(world)
     [native_swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
-    native_swarm.unheard = {"worker21", "server12"}
+    native_swarm.falsely_down = {"worker21", "server12"}
     for _ in range(3):
         for machine in world.machines.values():
             cycle(machine)
             machine.clock.t += GRACE_PERIOD_S
-    assert native_swarm.unheard == set()
+    assert native_swarm.falsely_down == set()
     converge(world)
