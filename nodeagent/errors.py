@@ -122,6 +122,22 @@ class NoAnswer(HostError):
         super().__init__(operation, target, f"no answer within {within_s:g} s")
 
 
+class CommandFailed(HostError):
+    """A program exited with an error status; `output` is its error text, which may be empty."""
+
+    def __init__(self, command: str, exit_status: int, output: str) -> None:
+        super().__init__("run", command, output or f"exit status {exit_status}")
+        self.exit_status = exit_status
+        self.output = output
+
+
+class CommandTimeout(HostError):
+    """A program was killed because it did not end in time."""
+
+    def __init__(self, command: str, timeout_s: float) -> None:
+        super().__init__("run", command, f"timeout: no end within {timeout_s:g} s")
+
+
 class AccessDenied(HostError):
     """A request was rejected because of the token that was sent with it."""
 

@@ -22,7 +22,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.findings import Fact, Facts, Value
-from nodeagent.errors import HostError, NodeagentError
+from nodeagent.errors import CommandFailed, HostError, NodeagentError
 from nodeagent.machine import json_text
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probe_protocol import Probes
@@ -35,7 +35,6 @@ Reading = tuple[str, Any, str]  # a source's name, its value, and an error or ""
 ReportStep = Callable[[JsonObject], object]  # is called with each step's result
 QuerySteps = Callable[[ReportStep], object]
 
-NO_MATCH_ERROR = "exit status 1"  # of journalctl -g; on a real failure it prints a reason
 TOTAL_TIMEOUT_S = 1.6  # with Python's start-up, this stays below the 2 s that diagnose may take
 SLOW_TIMEOUT_S = 12.0  # for probes that wait for other machines, if nothing else is broken
 DEEP_TIMEOUT_S = 28.0  # likewise below 30 s, for `diagnose --deep`
@@ -226,8 +225,8 @@ class Context:
         options = ("-n", str(lines), "-o", form, "--no-pager", "-q")
         try:
             output = self.probes.run("journalctl", "-b", *matches, *options)
-        except HostError as error:
-            if error.cause == NO_MATCH_ERROR:
+        except CommandFailed as error:
+            if error.exit_status == 1 and not error.output:  # journalctl -g has found no match
                 return []
             raise
         return output.splitlines()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.errors import HostError
+from nodeagent.errors import CommandTimeout, HostError
 from nodeagent.machine.probe_protocol import Probes
 
 #: apt writes to these, but the probe does not. apt creates them if they are missing.
@@ -49,7 +49,7 @@ cd /tmp; exec setpriv --reuid 65534 --regid 65534 --clear-groups --no-new-privs 
 # The error text of a hook that failed only because of that sandbox.
 _SANDBOX_ERROR = re.compile(
     r"(?i)denied|not permitted|\broot\b|superuser|privileg|read-only|unreachable|resol[uv]|connect"
-    r"|\bbus\b|\.sock|/run/|^timeout|^unshare|^setpriv|setpriv: not found"
+    r"|\bbus\b|\.sock|/run/|^unshare|^setpriv|setpriv: not found"
 )
 
 
@@ -88,7 +88,8 @@ def _hook_error(probes: Probes, path: str, hook: str) -> str:
     try:
         probes.run(*_UNSHARE, "sh", "-c", _HOOK_SCRIPT, "sh", hook, timeout_s=HOOK_TIMEOUT_S)
     except HostError as error:
-        if not _SANDBOX_ERROR.search(error.cause):
+        has_timed_out = isinstance(error, CommandTimeout)  # it may wait for the network
+        if not has_timed_out and not _SANDBOX_ERROR.search(error.cause):
             error_text = " ".join(error.cause.split())[-200:]
             return f"a hook in {path} fails, when tried without rights and network: {error_text}"
     return ""

@@ -25,7 +25,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.errors import HostError, without_tokens
+from nodeagent.errors import CommandFailed, CommandTimeout, HostError, without_tokens
 from nodeagent.machine import boltdb, json_text
 from nodeagent.machine.adapters.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.adapters.clock import SystemClock
@@ -91,8 +91,8 @@ class LocalProbes:
     """Implements `Probes`. The factor for all timeouts is measured once, by the constructor."""
 
     def __init__(self) -> None:
-        # Now, so that the import does not count against the time limit of the first probes.
-        from nodeagent.machine.adapters import consul_sdk
+        # Both now, so that importing them does not count against the probes' time limits.
+        from nodeagent.machine.adapters import consul_sdk, docker_sdk  # noqa: F401
 
         self._consul_connections = consul_sdk.ConsulConnections()
         pressure = None
@@ -166,16 +166,13 @@ class LocalProbes:
                 env=environment,
             )
         except subprocess.TimeoutExpired as error:
-            cause = f"timeout: no end within {timeout_s:g} s"
-            raise HostError("run", shown_command, cause) from error
+            raise CommandTimeout(shown_command, timeout_s) from error
         except OSError as error:
             reason = error.strerror or error
             raise HostError("run", shown_command, reason) from error
         if result.returncode:
-            message = _decode(result.stderr or result.stdout).strip()
-            if not message:
-                message = f"exit status {result.returncode}"
-            raise HostError("run", shown_command, message)
+            output = without_tokens(_decode(result.stderr or result.stdout)).strip()
+            raise CommandFailed(shown_command, result.returncode, output)
         # The output goes into bundles that are shown to others.
         return without_tokens(_decode(result.stdout))
 
