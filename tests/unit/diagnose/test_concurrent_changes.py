@@ -51,3 +51,22 @@ def test_attempts(attempts: list[tuple[str, tuple[str, str]]], expected: str) ->
     write_status(*WRITING)
     assert diagnose_until_stable(diagnose, files)[1].outcome == expected
     assert left == []
+
+
+@pytest.mark.parametrize(
+    ("is_busy", "outcomes"),
+    [
+        (False, ["incomplete"]),
+        (True, ["incomplete", "ok"]),
+        (True, ["incomplete", "incomplete"]),
+        (True, ["fail"]),
+    ],
+)
+def test_a_busy_machine_gets_a_second_attempt(is_busy: bool, outcomes: list[str]) -> None:
+    left = list(outcomes)
+
+    def diagnose() -> Any:
+        return None, SimpleNamespace(outcome=left.pop(0))
+
+    _, verdict = diagnose_until_stable(diagnose, FakeFiles(), is_busy=is_busy)
+    assert (verdict.outcome, left) == (outcomes[-1], [])
