@@ -105,7 +105,7 @@ def _decode_with_depth_limit(decode: Callable[[Any], Any], response: Any) -> Any
         return decode(response._replace(body=shallow_body))
 
 
-class ConsulClient(consul.Consul):  # type: ignore[misc]
+class ConsulClient(consul.Consul):  # type: ignore[misc]  # py-consul has no type hints
     """The library's client for 127.0.0.1, with one token and one timeout; "" sends no token."""
 
     def __init__(

@@ -92,8 +92,9 @@ class LocalProbes:
 
     def __init__(self) -> None:
         # Both now, so that importing them does not count against the probes' time limits.
-        from nodeagent.machine.adapters import consul_sdk, docker_sdk  # noqa: F401
+        from nodeagent.machine.adapters import consul_sdk, docker_sdk
 
+        self._docker_sdk = docker_sdk
         self._consul_connections = consul_sdk.ConsulConnections()
         pressure = None
         with contextlib.suppress(HostError, OSError):
@@ -215,11 +216,9 @@ class LocalProbes:
         its size.
         """
         if url.startswith("unix:"):
-            from nodeagent.machine.adapters import docker_sdk
-
             _, socket_path, path = url.split(":", 2)
-            with docker_sdk.EngineClient(Path(socket_path)) as client:
-                yield client, f"{docker_sdk.BASE_URL}{path}"
+            with self._docker_sdk.EngineClient(Path(socket_path)) as client:
+                yield client, f"{self._docker_sdk.BASE_URL}{path}"
         elif _CONSUL_API_URL.match(url):
             yield self._consul_connections.new_session(), url
         else:

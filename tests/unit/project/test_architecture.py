@@ -23,6 +23,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.converge.changes import Change, PullImage
 from nodeagent.converge.cycle import preview, run_cycle
 from nodeagent.converge.plan import Step, change
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import Secret
 from nodeagent.machine.model import Container
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
@@ -331,6 +332,14 @@ def test_a_step_module_is_observe_and_diff_and_diff_is_pure() -> None:
         assert parameters_of(step.diff) == ["spec", "state"], step.name
         if step.undo is not None:
             assert parameters_of(step.undo) == ["spec", "state"], step.name
+
+
+@pytest.mark.parametrize("code", [code for code in typing.get_args(ReasonCode) if code])
+def test_each_reason_code_is_given_and_read(code: str) -> None:
+    """The cases of `diagnose` write codes by hand, and pass even if no step gives them."""
+    folders = {file.partition("/")[0] for file, text in SOURCES.items() if f'"{code}"' in text}
+    assert folders & {"steps", "features", "agent"}, "no plan has it"
+    assert folders & {"diagnose", "commands"}, "nothing depends on it"
 
 
 def parameters_of(function: Any) -> list[str]:
