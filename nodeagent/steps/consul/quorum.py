@@ -77,7 +77,7 @@ class QuorumState:
 
     address: str  # this node's
     leader: str  # ADDRESS:PORT; "" for none
-    members: tuple[Member, ...]  # of the gossip pool, this node among them
+    members: tuple[Member, ...]  # of the gossip pool, with this node; () on a worker with a leader
     servers_by_srv: tuple[str, ...] = ()  # names that Consul's DNS gives its servers
     join_addresses: tuple[str, ...] = ()  # where `join` says the servers are
     unresolved_names: tuple[str, ...] = ()  # names in `join` that have no address
@@ -112,20 +112,21 @@ class QuorumState:
 
 
 def observe(spec: NodeSpec, host: Host) -> QuorumState:
-    """Query Consul for its members and its leader, then for what matters with or without one."""
+    """Query Consul for its leader, then for what matters with or without one."""
     address = node_address(spec, host)
-    members = host.consul.members()
-    state = QuorumState(address, leader="", members=members)
     try:
         leader = host.consul.leader()
     except HostError:
+        state = QuorumState(address, leader="", members=host.consul.members())
         key_problem = _find_key_problem(spec, host, state)
         if not key_problem:
             raise
         return replace(state, key_problem=key_problem)
-    state = replace(
-        state,
-        leader=leader,
+    needs_members = spec.is_server or not leader  # the list grows with the cluster
+    state = QuorumState(
+        address,
+        leader,
+        members=host.consul.members() if needs_members else (),
         lost_grace=GracePeriod.observe(host, paths.QUORUM_LOST),
         legacy_acls_grace=GracePeriod.observe(host, paths.CONSUL_LEGACY_ACLS),
     )

@@ -125,6 +125,11 @@ def test_a_node_asks_no_more_in_a_larger_cluster() -> None:
         assert calls_in_large == calls_in_small
 
 
+def test_an_idle_worker_reads_no_list_of_all_nodes() -> None:
+    calls = calls_of_idle_round(ready_cluster(), "worker21")
+    assert not only(calls, "consul.members", "consul.nodes", "consul.registrations")
+
+
 #: Starts a machine's agent.
 StartAgent = Callable[[Machine], Loop]
 
