@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import sdnotify
@@ -184,6 +185,23 @@ def test_a_unit_that_was_edited_has_its_new_command(
     assert [word.text for word in rig.systemd.unit(name).command] == ["sleep", "1h"]
 
 
+@pytest.mark.parametrize("rig", [REAL], indirect=True)
+def test_a_cached_service_is_seen_to_restart_and_to_fail(
+    rig: Rig, machines: tuple[Machine, Machine]
+) -> None:
+    """The cache of a running service depends only on its own link."""
+    machine, _ = machines
+    name = "runs.service"
+    watched = (*mtime_cache.SYSTEMD_DIRECTORIES, mtime_cache.invocation_link(name))
+    age = f"touch --no-dereference -d '1 minute ago' {' '.join(map(str, watched))}"
+    machine.sh(f"systemctl start {name}; {age}")
+    first = rig.systemd.unit(name).invocation
+    machine.sh(f"systemctl restart {name}; {age}")
+    assert rig.systemd.unit(name).invocation != first
+    machine.sh(f"systemctl kill --signal=KILL {name}")
+    wait_until(lambda: not rig.systemd.unit(name).is_active, SETTLE_S, "the unit's end")
+
+
 def test_enabling(rig: Rig) -> None:
     name = "runs.service"
     assert rig.systemd.unit(name).enabled == "disabled"
@@ -356,6 +374,24 @@ def test_what_is_told_is_cut_before_it_is_too_long(
         status, watchdog = end.recv(1_000_000).decode().split("\n")
     assert watchdog == "WATCHDOG=1"
     assert status.startswith("STATUS=long long")
+
+
+def test_a_round_of_quick_steps_feeds_the_watchdog_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times = iter((100.0, 100.1, 100.4, 100.6))
+    monkeypatch.setattr(
+        f"{SystemdManager.__module__}.time", SimpleNamespace(monotonic=times.__next__)
+    )
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as end:
+        end.bind(str(tmp_path / "notify"))
+        end.settimeout(5)
+        systemd = SystemdManager()
+        for _ in range(4):
+            systemd.notify(WATCHDOG="1")
+        systemd.notify(STATUS="ready")
+        assert [end.recv(100) for _ in range(3)] == [b"WATCHDOG=1", b"WATCHDOG=1", b"STATUS=ready"]
 
 
 def test_notify_without_anybody_to_tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import math
 import os
 import re
 import select
@@ -37,6 +38,7 @@ START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEO
 POLL_BACKOFF_FACTOR = 10  # the pause is at least this many times the duration of the poll
 MAX_POLL_INTERVAL_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
+MIN_WATCHDOG_INTERVAL_S = 0.5  # each step of a round feeds the watchdog, and that wakes systemd
 RELOAD_TIMEOUT_S = 180  # systemctl's own; for a process that has no watchdog
 PROPERTIES = (
     "LoadState",
@@ -104,14 +106,15 @@ class SystemdManager:
 
     def __init__(
         self,
-        watched_paths: Iterable[Path] = mtime_cache.SYSTEMD_DIRECTORIES,
+        watched_paths: Sequence[Path] = mtime_cache.SYSTEMD_DIRECTORIES,
         unit_files: Path = paths.UNITS,
     ) -> None:
         """`unit_files` is the machine's directory paths.UNITS, as this process sees it.
 
-        Units are cached until the modification time of one of `watched_paths` changes.
+        So are `watched_paths`, the directories whose modification times show that units change.
         """
-        self._watched_paths = watched_paths
+        self._units_directory, *self._reload_paths = watched_paths
+        self._watchdog_fed_at_s = -math.inf  # by the monotonic clock
         self._unit_files = unit_files
 
     def is_running(self) -> bool:
@@ -132,7 +135,22 @@ class SystemdManager:
         return units
 
     def _show_cached(self, *names: str) -> Mapping[str, str]:
-        return _UNIT_CACHE.get_many(names, self._watched_paths, self._show, _is_unit_stable)
+        links = [mtime_cache.invocation_link(name, self._units_directory) for name in names]
+        watched_paths = [self._units_directory, *self._reload_paths, *links]
+        return _UNIT_CACHE.get_many(names, watched_paths, self._show, self._paths_that_show_change)
+
+    def _paths_that_show_change(self, name: str, output: str) -> Sequence[Path]:
+        """Return the paths of which one is modified when the unit changes; none if it is changing.
+
+        Each container is a unit, too, so the directory of all units changes often. But only that
+        shows a change of a socket, or that a stopped service has been started and has failed.
+        """
+        if not _is_unit_stable(output):
+            return ()
+        link = mtime_cache.invocation_link(name, self._units_directory)
+        is_missing = re.search(r"^LoadState=not-found$", output, re.M) is not None
+        is_link_enough = name.endswith(".service") and (is_missing or link.is_symlink())
+        return (link if is_link_enough else self._units_directory, *self._reload_paths)
 
     def _show(self, names: Sequence[str]) -> Mapping[str, str]:
         shown_properties = ",".join((*PROPERTIES, "MainPID"))
@@ -297,6 +315,11 @@ class SystemdManager:
         """Do what sd_notify(3) does; nothing where systemd has not started this process."""
         if not os.environ.get("NOTIFY_SOCKET"):
             return
+        if values == {"WATCHDOG": "1"}:
+            now_s = time.monotonic()
+            if now_s - self._watchdog_fed_at_s < MIN_WATCHDOG_INTERVAL_S:
+                return
+            self._watchdog_fed_at_s = now_s
         lines = []
         for key, value in values.items():
             words = value[:MAX_NOTIFY_CHARACTERS].split()

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodeagent.machine.adapters import systemd
+from nodeagent.machine.adapters import mtime_cache, systemd
 from nodeagent.machine.adapters.systemd import SystemdManager
 
 INSTALL = "[Service]\nExecStart=true\n\n[Install]\nWantedBy=multi-user.target\n"
@@ -63,6 +63,39 @@ def test_a_change_during_a_query_is_noticed_for_each_unit(
     manager.show_units("a.service", "b.service")
     monkeypatch.setattr(systemd, "run", lambda *_: "ActiveState=inactive")
     assert not manager.unit("b.service").is_active
+
+
+def test_the_start_of_a_container_leaves_running_and_missing_services_cached(
+    monkeypatch: pytest.MonkeyPatch, manager: SystemdManager, tmp_path: Path
+) -> None:
+    shown = {
+        "runs.service": "ActiveState=active",
+        "missing.service": "LoadState=not-found\nActiveState=inactive",
+        "stopped.service": "ActiveState=inactive",
+        "missing.socket": "LoadState=not-found\nActiveState=inactive",
+    }
+    queried: list[str] = []
+
+    def run(*command: str) -> str:
+        queried[:] = command[command.index("--") + 1 :]
+        return "\n\n".join(shown[name] for name in queried)
+
+    def queried_after_start(unit: str, ago_s: float) -> list[str]:
+        link = mtime_cache.invocation_link(unit, tmp_path)
+        link.unlink(missing_ok=True)
+        link.symlink_to("0123")
+        for path in (link, tmp_path):
+            os.utime(path, (time.time() - ago_s,) * 2, follow_symlinks=False)
+        manager.show_units(*shown)
+        return queried
+
+    monkeypatch.setattr(systemd, "run", run)
+    systemd._UNIT_CACHE.clear()
+    always = ["stopped.service", "missing.socket"]
+    assert queried_after_start("runs.service", 40) == list(shown)
+    assert queried_after_start("docker-0123.scope", 30) == always
+    assert queried_after_start("runs.service", 20) == ["runs.service", *always]
+    assert queried_after_start("missing.service", 10) == ["missing.service", *always]
 
 
 def test_enabling_a_unit_needs_no_new_query(
