@@ -137,26 +137,6 @@ def measure_memory(machines: Sequence[Machine], options: Options) -> Iterator[Ta
     yield table
 
 
-def measure_rest(machines: Sequence[Machine], options: Options) -> Iterator[Table]:
-    """Look at what the agents use while nothing happens."""
-    table = Table(
-        measured.AT_REST,
-        f"One value for each of three servers and a worker, over {options.rest_s:g} s that begin "
-        f"{load.SETTLE_AFTER_BOOT_S:g} s after their first boot. The time includes the programs "
-        "that an agent starts. Snapshots of the configuration are taken by another process: theirs "
-        "is the time of one an hour, and of the checks once a day.",
-        "nodeagent",
-    )
-    column = options.column("nodeagent")
-    time.sleep(load.SETTLE_AFTER_BOOT_S)  # no agent tells that it is at rest
-    used = load.at_rest(machines, options.rest_s)
-    for quantity in (measured.PROCESSOR_SHARE, "memory, MB", "wake-ups a minute"):
-        table.add(quantity, column, *used[quantity])
-    if not options.old:
-        table.add("its snapshots, % of one", column, *map(load.snapshots_percent, machines))
-    yield table
-
-
 #: Creates services that run nothing, each with a secret of its own; $1 is the first, $2 the last.
 SERVICES = """for n in $(seq $1 $2); do
     head -c 1000 /dev/urandom | docker secret create s$n - >/dev/null
@@ -329,8 +309,8 @@ PARTS: Mapping[str, Part] = {
     "fleet": Part(bench_ready.baked_fleet, bench_ready.measure_fleet),
     "work": Part(no_machines, bench_work.measure_work, has_old=False),
     "profile": Part(bench_ready.baked_machines, bench_profile.measure_profile, has_old=False),
+    "rest": Part(no_machines, bench_work.measure_rest, has_old=False),
     "memory": Part(one_alone, measure_memory),
-    "rest": Part(native_four, measure_rest),
     "services": Part(native_four, measure_services, has_old=False),
     "backups": Part(native_four, measure_backups, has_old=False),
     "commands": Part(native_four, measure_commands),

@@ -1,4 +1,4 @@
-"""The part of `make bench` that counts processor time and programs.
+"""The parts of `make bench` that count processor time and programs.
 
 The same work takes a fifth more processor time in one minute than in another, on a shared box. So
 two releases are not measured in turns: each has a lab, and both do the same thing at the same time.
@@ -11,8 +11,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from typing import TypeVar
 
-from tests.lab import bench_ready, measured, native, usage
+from tests.lab import bench_ready, load, measured, native, usage
 from tests.lab.bench_options import Options
 from tests.lab.bench_ready import AFTER_READY_S, Machines
 from tests.lab.fixtures import TESTS
@@ -21,6 +22,7 @@ from tests.lab.measured import Table
 
 #: The machines of each release, by the heading of its column. The first three are servers.
 Clusters = Mapping[str, Machines]
+Result = TypeVar("Result")
 
 
 def measure_work(lab: Lab, options: Options) -> Iterator[Table]:
@@ -34,11 +36,9 @@ def measure_work(lab: Lab, options: Options) -> Iterator[Table]:
         "that it starts. Programs are counted as calls of `execve`.",
         old.column("nodeagent"),
         has_rounds=True,
+        is_paired=True,
     )
-    with contextlib.ExitStack() as stack:
-        labs = [(lab, options)]
-        if options.against:
-            labs.append((stack.enter_context(Lab(TESTS.with_name(f"{TESTS.name}old"))), old))
+    with _labs(lab, options) as labs:
         for _ in range(options.rounds):
             with _baked_clusters(labs, workers=1) as clusters:
                 _count(table, measured.FIRST_BOOT, clusters, bench_ready.boot)
@@ -52,6 +52,39 @@ def measure_work(lab: Lab, options: Options) -> Iterator[Table]:
                 yield table
 
 
+def measure_rest(lab: Lab, options: Options) -> Iterator[Table]:
+    """Look at what the agents use while nothing happens."""
+    table = Table(
+        measured.AT_REST,
+        f"One value for each of three servers and a worker, over {options.rest_s:g} s that begin "
+        f"{load.SETTLE_AFTER_BOOT_S:g} s after their first boot. The releases run at the same "
+        "time. The time includes the programs that an agent starts. Snapshots of the configuration "
+        "are taken by another process: theirs is the time of one an hour, and of the checks once a "
+        "day.",
+        replace(options, old=options.against).column("nodeagent"),
+    )
+    with _labs(lab, options) as labs, _baked_clusters(labs, workers=1) as clusters:
+        _on_each(clusters, bench_ready.boot)
+        time.sleep(load.SETTLE_AFTER_BOOT_S)  # no agent tells that it is at rest
+        results = _on_each(clusters, lambda machines: load.at_rest(machines, options.rest_s))
+        for column, used in results.items():
+            for quantity in (measured.PROCESSOR_SHARE, "memory, MB", "wake-ups a minute"):
+                table.add(quantity, column, *used[quantity])
+        snapshots = map(load.snapshots_percent, clusters["nodeagent"])
+        table.add("its snapshots, % of one", "nodeagent", *snapshots)
+    yield table
+
+
+@contextlib.contextmanager
+def _labs(lab: Lab, options: Options) -> Iterator[list[tuple[Lab, Options]]]:
+    """A lab for each release that is measured, with the options for that release."""
+    if not options.against:
+        yield [(lab, options)]
+        return
+    with Lab(TESTS.with_name(f"{TESTS.name}old")) as old_lab:
+        yield [(lab, options), (old_lab, replace(options, old=options.against))]
+
+
 @contextlib.contextmanager
 def _baked_clusters(labs: list[tuple[Lab, Options]], workers: int) -> Iterator[Clusters]:
     with contextlib.ExitStack() as stack:
@@ -62,9 +95,10 @@ def _baked_clusters(labs: list[tuple[Lab, Options]], workers: int) -> Iterator[C
         yield clusters
 
 
-def _on_each(clusters: Clusters, action: Callable[[Machines], object]) -> None:
+def _on_each(clusters: Clusters, action: Callable[[Machines], Result]) -> dict[str, Result]:
+    """Do this to all clusters at once; return the results by column."""
     with ThreadPoolExecutor(len(clusters)) as pool:
-        list(pool.map(action, clusters.values()))
+        return dict(zip(clusters, pool.map(action, clusters.values()), strict=True))
 
 
 def _count_forming(table: Table, clusters: Clusters) -> None:
@@ -97,7 +131,6 @@ def _count(
         values["programs of the agents"] = used.programs[usage.AGENTS]
         return values
 
-    with ThreadPoolExecutor(len(clusters)) as pool:
-        for column, values in zip(clusters, pool.map(count_one, clusters.values()), strict=True):
-            for quantity, value in values.items():
-                table.add(f"{event}: {quantity}", column, value)
+    for column, values in _on_each(clusters, count_one).items():
+        for quantity, value in values.items():
+            table.add(f"{event}: {quantity}", column, value)

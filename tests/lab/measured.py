@@ -87,6 +87,7 @@ class Table:
     about: str
     base: str
     has_rounds: bool = False  # its values are of repeated trials, so a ratio has a spread
+    is_paired: bool = False  # each trial has measured all columns at the same time
     rows: dict[str, dict[str, list[float]]] = field(default_factory=dict)
 
     def add(self, row: str, column: str, *values: float) -> None:
@@ -118,17 +119,26 @@ def merged(results: dict[str, Any], table: Table, busy: float) -> dict[str, Any]
         for result in columns.values():
             result["ratio"] = round(result["median"] / base_median, 2) if base_median else None
             if table.has_rounds and base_median:
-                result["ratios"] = likely_ratios(result["each"], base["each"])
+                result["ratios"] = likely_ratios(result["each"], base["each"], table.is_paired)
     return {**results, table.title: {"about": table.about, "base": table.base, "rows": rows}}
 
 
-def likely_ratios(values: Sequence[float], base: Sequence[float]) -> list[float]:
-    """Return the 90% confidence interval of the ratio of the medians, by bootstrap resampling."""
+def likely_ratios(
+    values: Sequence[float], base: Sequence[float], is_paired: bool = False
+) -> list[float]:
+    """Return the 90% confidence interval of the ratio of the medians, by bootstrap resampling.
+
+    Values that were measured at the same time are drawn together.
+    """
     draw = random.Random(0).choices
-    ratios = [
-        statistics.median(draw(values, k=len(values))) / statistics.median(draw(base, k=len(base)))
-        for _ in range(2000)
-    ]
+    ratios = []
+    for _ in range(2000):
+        if is_paired and len(values) == len(base):
+            pairs = draw(list(zip(values, base, strict=True)), k=len(base))
+            sample, base_sample = zip(*pairs, strict=True)
+        else:
+            sample, base_sample = tuple(draw(values, k=len(values))), tuple(draw(base, k=len(base)))
+        ratios.append(statistics.median(sample) / statistics.median(base_sample))
     low, *_, high = statistics.quantiles(ratios, n=20)
     return [round(low, 2), round(high, 2)]
 

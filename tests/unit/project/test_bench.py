@@ -22,3 +22,10 @@ def test_a_ratio_of_rounds_has_its_spread() -> None:
     table.add("a boot", "by hand", 2.0, 2.0, 2.0)
     table.add("a boot", "nodeagent", 4.0, 6.0, 8.0)
     assert "| 6 (4 to 8), 3 times (2 to 4) |" in markdown(merged({}, table, 1.0))
+
+
+def test_a_drift_that_both_releases_meet_does_not_widen_the_interval() -> None:
+    table = Table("Work", "In seconds.", "old", has_rounds=True, is_paired=True)
+    table.add("a join", "old", 2.0, 4.0, 8.0)
+    table.add("a join", "new", 1.0, 2.0, 4.0)
+    assert "0.5 times (0.5 to 0.5) |" in markdown(merged({}, table, 1.0))
