@@ -76,9 +76,10 @@ class UpdateJob:
     def run(self) -> None:
         """Install the updates if this node has an unused slot; then check which ones are due."""
         self._state = UpdateJobState.parse(self.host.files.read(paths.UPDATES))
-        slot_number = int(self.host.files.read(paths.UPDATE_SLOT) or 0)
-        if slot_number > self._state.last_slot:
-            self._use_slot(slot_number)
+        slot = (self.host.files.read(paths.UPDATE_SLOT) or "").strip()
+        # The step `updates` replaces a damaged file when this node gets a slot.
+        if slot.isdecimal() and int(slot) > self._state.last_slot:
+            self._use_slot(int(slot))
         check_serial = self._state.check_serial
         with contextlib.suppress(HostError):
             check_serial = self._read_slot().check_serial

@@ -432,6 +432,14 @@ def test_an_engine_is_restarted_although_the_unit_was_killed_after_apt(upgrade: 
     assert (job_state(worker).last_slot, job_state(worker).due) == (1, ())
 
 
+def test_with_a_damaged_slot_file_the_job_only_checks() -> None:
+    worker = updated_cluster().machines["worker21"]
+    worker.updater.available = [ENGINE]
+    worker.files.write(paths.UPDATE_SLOT, "\0\0", 0o600)
+    worker.systemd.start_no_block(paths.UPDATE_UNIT)
+    assert (job_state(worker).last_slot, len(job_state(worker).due)) == (0, 1)
+
+
 def test_an_engine_that_was_updated_and_never_restarted_gets_a_slot() -> None:
     world = updated_cluster()
     worker = world.machines["worker21"]
