@@ -192,11 +192,12 @@ def test_a_cached_service_is_seen_to_restart_and_to_fail(
     """The cache of a running service depends only on its own link."""
     machine, _ = machines
     name = "runs.service"
-    watched = (*mtime_cache.SYSTEMD_DIRECTORIES, mtime_cache.invocation_link(name))
-    age = f"touch --no-dereference -d '1 minute ago' {' '.join(map(str, watched))}"
-    machine.sh(f"systemctl start {name}; {age}")
+    age = "touch --no-dereference -d '1 minute ago'"  # or nothing would be cached
+    link = mtime_cache.invocation_link(name)
+    directories = " ".join(map(str, mtime_cache.SYSTEMD_DIRECTORIES))
+    machine.sh(f"systemctl start {name}; {age} {link} {directories}")
     first = rig.systemd.unit(name).invocation
-    machine.sh(f"systemctl restart {name}; {age}")
+    machine.sh(f"systemctl restart {name}; {age} {link}")
     assert rig.systemd.unit(name).invocation != first
     machine.sh(f"systemctl kill --signal=KILL {name}")
     wait_until(lambda: not rig.systemd.unit(name).is_active, SETTLE_S, "the unit's end")

@@ -109,9 +109,9 @@ class SystemdManager:
         watched_paths: Sequence[Path] = mtime_cache.SYSTEMD_DIRECTORIES,
         unit_files: Path = paths.UNITS,
     ) -> None:
-        """`unit_files` is the machine's directory paths.UNITS, as this process sees it.
+        """The arguments are directories of the machine, as this process sees them.
 
-        So are `watched_paths`, the directories whose modification times show that units change.
+        The first of `watched_paths` has the units' invocation links; a reload modifies the others.
         """
         self._units_directory, *self._reload_paths = watched_paths
         self._watchdog_fed_at_s = -math.inf  # by the monotonic clock
@@ -142,8 +142,9 @@ class SystemdManager:
     def _paths_that_show_change(self, name: str, output: str) -> Sequence[Path]:
         """Return the paths of which one is modified when the unit changes; none if it is changing.
 
-        Each container is a unit, too, so the directory of all units changes often. But only that
-        shows a change of a socket, or that a stopped service has been started and has failed.
+        Each container is a unit, too, so the directory of all links changes often. A service that
+        runs or is not installed depends only on its own link. Other units need the directory: a
+        socket may have no link, and a stopped service may have started and failed meanwhile.
         """
         if not _is_unit_stable(output):
             return ()
