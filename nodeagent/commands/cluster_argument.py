@@ -14,6 +14,7 @@ from nodeagent.errors import UsageError
 if TYPE_CHECKING:
     from nodeagent.operations.remote.cluster import RemoteCluster
 
+PLAN_HELP = "show what would be done; change nothing"
 PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
 
 

@@ -24,8 +24,8 @@ GROUPS = {
     },
     "change a cluster": {
         "push": Verb("push", "give all nodes what the cluster's directory says, one at a time"),
-        "add": Verb("add_and_remove", "add a machine to a cluster, over SSH"),
-        "remove": Verb("add_and_remove", "take a machine out of a cluster, and nodeagent off it"),
+        "add": Verb("add", "add a machine to a cluster, over SSH"),
+        "remove": Verb("remove", "take a machine out of a cluster, and nodeagent off it"),
         "drain": Verb(
             "drain",
             "move a node's tasks to others without downtime, or end its drain",
@@ -41,7 +41,7 @@ GROUPS = {
             "list, take or download backups, or restore an object from one",
             takes_cluster=True,
         ),
-        "uninstall": Verb("add_and_remove", "take nodeagent off all machines of a cluster"),
+        "uninstall": Verb("uninstall", "take nodeagent off all machines of a cluster"),
     },
     "look at a cluster": {
         "status": Verb(

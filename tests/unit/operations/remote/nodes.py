@@ -20,7 +20,7 @@ from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import cloud_config, ssh_installer
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
 from nodeagent.operations.provision.machine_list import Target
-from nodeagent.operations.remote import node_state, push_node, remove
+from nodeagent.operations.remote import node_state, push_node, uninstall
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import spec_digest
 from nodeagent.operations.remote.push import Pusher, PushRequest
@@ -128,12 +128,12 @@ class Shell:
         self.commands_left -= 1
         if self.commands_left < 0:
             raise Killed
-        if script in (remove.LEAVE_SCRIPT, remove.STOP_SCRIPT, ssh_installer.UPLOAD_SCRIPT):
+        if script in (uninstall.LEAVE_SCRIPT, uninstall.STOP_SCRIPT, ssh_installer.UPLOAD_SCRIPT):
             return RemoteResult(0, "", "")
         if script == push_node.NFTABLES_SCRIPT:
             node.reported["lacks_nft"] = False
             return RemoteResult(0, "", "")
-        if script == remove.RESET_SCRIPT:
+        if script == uninstall.RESET_SCRIPT:
             node.spec, node.is_installed = "", False
             return RemoteResult(0, "", "")
         if script == push_node.INSTALL_SCRIPT:
