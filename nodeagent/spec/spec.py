@@ -405,8 +405,8 @@ class Cluster:
     )
     worker_labels: tuple[str, ...] = _key(
         value_types.ALLOWED_LABELS,
-        "on servers: the labels that workers may give themselves; a cluster file without it "
-        "means its `labels`",
+        "on servers: the labels that workers may give themselves, with `:on:NODE` only that "
+        "one; a cluster file without it means its `labels`",
         (),
     )
     balance: bool = _key(

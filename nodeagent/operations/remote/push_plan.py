@@ -20,7 +20,7 @@ from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.remote import spec_merge
 from nodeagent.operations.remote.node_state import NodeState
 from nodeagent.operations.remote.spec_merge import Difference, Merge
-from nodeagent.spec import daemon_json_merge, edit_in_place, settings, spec
+from nodeagent.spec import daemon_json_merge, edit_in_place, settings, spec, worker_labels
 from nodeagent.spec.settings import Key
 from nodeagent.spec.spec import Cluster, Spec
 
@@ -106,15 +106,16 @@ def desired_specs(
 ) -> dict[Target, Spec]:
     """Return the spec that the directory asks for on each machine; raises SpecError.
 
-    Unless the owner has written `worker_labels`, the servers allow the labels that the directory
-    gives to workers.
+    Unless the owner has written `worker_labels`, the servers allow each worker the labels that the
+    directory gives to it.
     """
     own_settings = {each: directory.node_yaml(each.name).laid_over(cluster) for each in machines}
     allowed_labels = list(cluster.worker_labels)
     if "worker_labels" not in directory.cluster_yaml().dotted_keys:
         for machine, own in own_settings.items():
-            if machine.role == "worker":
-                allowed_labels += spec.allowed_labels(own.labels)
+            for entry in spec.allowed_labels(own.labels):
+                if machine.role == "worker" and entry not in cluster.worker_labels:
+                    allowed_labels += [entry, worker_labels.only_on(entry, machine.name)]
     specs = {}
     for machine, own in own_settings.items():
         values = {field.name: getattr(own, field.name) for field in dataclasses.fields(Cluster)}

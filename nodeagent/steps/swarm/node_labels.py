@@ -5,12 +5,14 @@ Labels decide which services and secrets a node gets, so a worker gets only thos
 `worker_labels` allow. A label that somebody has set by hand is not changed.
 
 The Swarm stops tasks whose node loses a label that they require. So a label is removed only when
-its node has published traits without it, and never because a node has published nothing.
+its node has published traits without it, and never because a node has published nothing. One that
+`worker_labels` no longer allows is reported by that server, and left for the owner to remove.
 """
 
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import field
 
@@ -23,6 +25,7 @@ from nodeagent.machine import json_text
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, SwarmNode
 from nodeagent.machine.protocols import Host
+from nodeagent.spec import worker_labels
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.node_traits import DEFAULT_TRAITS, Traits
@@ -64,8 +67,11 @@ def diff(spec: NodeSpec, state: LabelsState) -> Plan:
     if changes:
         return change(*changes)
     refusal = state.entries.get(KvKeys(spec.key_prefix).refused_labels(state.node), ABSENT).value
-    if refusal:
-        return done(refusal, notice=refusal)
+    notices = [refusal] if refusal else []
+    if state.cluster is not None:
+        notices += _revoked_labels(spec, state.cluster)
+    if notices:
+        return done("; ".join(notices), notice="; ".join(notices))
     pairs = [f"{name}={value}" for name, value in (spec.labels or {}).items()]
     return done(f"asked for {', '.join(pairs)}" if pairs else "the spec has no labels")
 
@@ -94,7 +100,7 @@ def _update_all_nodes(spec: NodeSpec, cluster: MembersState) -> Iterator[Change]
         entry = cluster.own_entry(node) if traits else None
         if traits is None or entry is None:
             continue
-        refusals = _label_refusals(spec, entry, traits.labels)
+        refusals = _label_refusals(spec, node, entry, traits.labels)
         labels = _desired_labels(entry, traits.labels, refusals)
         if labels != entry.labels:
             reason = f"give {node} the labels of its spec"
@@ -108,6 +114,24 @@ def _update_all_nodes(spec: NodeSpec, cluster: MembersState) -> Iterator[Change]
             yield DeleteKeys((key,), f"report to {node} that it has its labels")
 
 
+def _revoked_labels(spec: NodeSpec, cluster: MembersState) -> Iterator[str]:
+    """Yield a notice for each label that a worker has from its spec, and may no longer have."""
+    for node in cluster.registered:
+        for entry in cluster.swarm_entries(node):
+            for name, value in _managed_labels(entry).items():
+                if not _is_allowed(spec, node, entry, name, value):
+                    command = shlex.join(["docker", "node", "update", "--label-rm", name, entry.id])
+                    yield (
+                        f"{node} has the label {name}={value}, which worker_labels does not "
+                        f"allow; this removes it, and stops the tasks that need it: {command}"
+                    )
+
+
+def _is_allowed(spec: NodeSpec, node: str, entry: SwarmNode, name: str, value: str) -> bool:
+    """`node` is the name in Consul, which the node's token proves."""
+    return entry.role == "manager" or worker_labels.allows(spec.worker_labels, node, name, value)
+
+
 def _managed_labels(entry: SwarmNode) -> dict[str, str]:
     """Return the labels that a node has from its spec, and that nobody has changed since."""
     try:
@@ -117,18 +141,19 @@ def _managed_labels(entry: SwarmNode) -> dict[str, str]:
     return {name: value for name, value in managed if entry.labels.get(name) == value}
 
 
-def _label_refusals(spec: NodeSpec, entry: SwarmNode, wanted: Mapping[str, str]) -> dict[str, str]:
+def _label_refusals(
+    spec: NodeSpec, node: str, entry: SwarmNode, wanted: Mapping[str, str]
+) -> dict[str, str]:
     """Return why a node does not get a label, by its name."""
     refusals = {}
     managed = _managed_labels(entry)
     for name, value in wanted.items():
         present = entry.labels.get(name)
-        is_allowed = entry.role == "manager" or {name, f"{name}={value}"} & {*spec.worker_labels}
         if present == value:
             continue
         if present is not None and name not in managed:
             refusals[name] = f"the label {name} stays as somebody has set it, not {value}"
-        elif not is_allowed:
+        elif not _is_allowed(spec, node, entry, name, value):
             refusals[name] = f"the label {name}={value} is not among the servers' worker_labels"
     return refusals
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from nodeagent.converge.cycle import run_cycle
+from nodeagent.converge.service_and_node_updates import SetSwarmNode
 from nodeagent.errors import SpecError
 from nodeagent.machine.model import Op
-from nodeagent.spec import metadata, spec
+from nodeagent.spec import metadata, spec, worker_labels
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm.node_labels import MANAGED_LABELS_LABEL
 from tests.unit.clusters.shop import STEPS, Shop
@@ -40,6 +43,45 @@ def test_servers_decide_what_a_worker_may_call_itself(allowed: tuple[str, ...], 
     assert labels_of(shop, "worker21") == ({"disk": "ssd"} if has else {})
     refusal = "the label disk=ssd is not among the servers' worker_labels"
     assert notice_of(shop, "worker21") == ("" if has else refusal)
+
+
+@pytest.mark.parametrize("for_old_servers", [(), ("database=true",)])
+def test_a_label_for_one_worker_is_refused_to_another(for_old_servers: tuple[str, ...]) -> None:
+    shop = Shop()
+    shop.configure(worker_labels=(*for_old_servers, "database=true:on:worker21"))
+    for name in ("worker21", "worker22"):
+        shop.configure(name, labels={"database": "true"})
+    assert labels_of(shop, "worker21") == {"database": "true"}
+    assert labels_of(shop, "worker22") == {}
+
+
+@pytest.mark.parametrize("entry", ["zone", "disk=" + "x" * 100])
+def test_an_entry_for_one_worker_has_the_form_that_all_releases_accept(entry: str) -> None:
+    node = "w" * 63
+    entries = (entry, worker_labels.only_on(entry, node))
+    assert re.fullmatch(r"[a-z]+=[A-Za-z0-9_.:/+-]{1,100}", entries[1])
+    name = entry.partition("=")[0]
+    assert worker_labels.allows(entries, node, name, "x" * 100)
+    assert not worker_labels.allows(entries, "other", name, "x" * 100)
+
+
+def test_a_server_reports_a_label_that_is_no_longer_allowed_and_its_advice_removes_it() -> None:
+    shop = Shop()
+    shop.configure(worker_labels=("database",))
+    shop.configure("worker21", labels={"database": "true"})
+    shop.rounds(3)
+    shop.configure(worker_labels=())
+    assert labels_of(shop, "worker21") == {"database": "true"}
+    entry = shop.nodes["worker21"]
+    servers = ("server11", "server12", "server13")
+    notices = "".join(notice_of(shop, name) for name in servers)
+    assert notices.startswith("worker21 has the label database=true, which worker_labels does not")
+    assert notices.endswith(f"docker node update --label-rm database {entry.id}")
+
+    remaining = {name: value for name, value in entry.labels.items() if name != "database"}
+    SetSwarmNode(entry, entry.availability, remaining, "").apply(shop["server11"].host)
+    assert labels_of(shop, "worker21") == {}
+    assert not any(notice_of(shop, name) for name in servers)
 
 
 def test_labels_follow_the_spec_and_those_set_by_hand_stay() -> None:

@@ -88,7 +88,7 @@ def test_a_nodes_file_gives_it_labels_that_the_servers_allow_and_no_user_data_ha
     assert [node.settings.get("labels") for node in laptop.shell.nodes.values()] == [
         *(None, {"disk": "ssd"}, None)
     ]
-    assert laptop["alder"].settings["worker_labels"] == ["disk=ssd"]
+    assert laptop["alder"].settings["worker_labels"] == ["disk=ssd", "disk=ssd:on:birch"]
     assert "balance" not in (laptop.directory.files.read(Path("demo/server.yaml")) or "balance")
 
 
