@@ -17,7 +17,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import fetch_from_servers
 from nodeagent.errors import HostError
-from nodeagent.features.backups import create, retention
+from nodeagent.features.backups import create, retention, shared_index
 from nodeagent.machine import records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
@@ -38,7 +38,6 @@ log = logging.getLogger(__name__)
 REPLICA_HOLDERS = 2  # how many workers store copies, in addition to all servers
 COMMAND_TIMEOUT_S = 3600.0  # for `backups.before` and `backups.send`
 CLAIM_TIMEOUT_S = 3 * COMMAND_TIMEOUT_S  # after which a claim counts as abandoned
-MAX_ERROR_LENGTH = 300  # characters of an error that are recorded in Consul
 
 
 @frozen_dataclass
@@ -65,7 +64,7 @@ class BackupJob:
         self.send()
 
     def read_index(self) -> BackupIndex:
-        return BackupIndex.parse(self._read_key(self._keys.backup_index).value)
+        return shared_index.read(self.spec, self.host)
 
     def replicate(self) -> None:
         """Fetch the backups that this node lacks from the servers, and remove the expired ones."""
@@ -127,7 +126,7 @@ class BackupJob:
             files.remove_tree(create.USER_FILES)
         new = create.take(self.spec, self.host, self.tools, backup_id)
         self._apply_retention()
-        failures = {retention.BEFORE_COMMAND: self._new_failure(error_text)} if error_text else {}
+        failures = self._new_failure(retention.BEFORE_COMMAND, error_text) if error_text else {}
         workers = self._permanent_workers()
 
         def with_new(index: BackupIndex) -> BackupIndex:
@@ -224,18 +223,18 @@ class BackupJob:
             files.remove_tree(paths.BACKUP_WORK)
 
     def _record_failure(self, name: str, error_text: str) -> None:
-        """Log a failure, and record it in the index under this name."""
-        log.warning("%s: %s", name, error_text)
-        failure = self._new_failure(error_text)
-        self._update_index(lambda index: replace(index, failures={**index.failures, name: failure}))
+        """Record a failure in the index under this name."""
+        failure = self._new_failure(name, error_text)
+        self._update_index(lambda index: replace(index, failures={**index.failures, **failure}))
 
-    def _new_failure(self, error_text: str) -> BackupFailure:
-        return BackupFailure(self.host.clock.now(), error_text[:MAX_ERROR_LENGTH])
+    def _new_failure(self, name: str, error_text: str) -> dict[str, BackupFailure]:
+        """Return an entry for the index. The log goes into bundles, so it gets only the name."""
+        log.warning("%s: %s", name, shared_index.WITHHELD)
+        return {name: BackupFailure(self.host.clock.now(), error_text)}
 
     def _update_index(self, modify: Callable[[BackupIndex], BackupIndex]) -> None:
         """Modify the index in Consul. Only the holder of the claim may call this."""
-        value = records.dump(modify(self.read_index()))
-        self.host.consul.transact(Op("set", self._keys.backup_index, value))
+        shared_index.write(self.spec, self.host, modify(self.read_index()))
 
     def _read_key(self, key: str) -> Entry:
         return self.host.consul.get(key).get(key, ABSENT)

@@ -10,7 +10,7 @@ from nodeagent import paths
 from nodeagent.converge.background_job import BackgroundJob
 from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.converge.cycle import Cycle
-from nodeagent.features.backups import retention
+from nodeagent.features.backups import retention, shared_index
 from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
@@ -51,13 +51,15 @@ class BackupTimer:
         self._ready_since = self._ready_since or now
         keys = KvKeys(spec.key_prefix)
         entries = host.consul.get(keys.backups)
-        index = BackupIndex.parse(entries.get(keys.backup_index, ABSENT).value)
+        index_entry = entries.get(keys.backup_index, ABSENT)
+        index = shared_index.without_errors(BackupIndex.parse(index_entry.value))
         restored = RestoreRecord.parse(entries.get(keys.restored, ABSENT).value)
         summary = records.dump(summarise(spec, index, restored, self._ready_since))
         if summary != host.files.read(paths.BACKUP_SUMMARY):
             host.files.write(paths.BACKUP_SUMMARY, summary, 0o644)
         if cycle.paused:
             return
+        shared_index.withhold_errors(spec, host, index_entry)
         if spec.is_server and restored and restored.unassigned:
             is_ours = (
                 wait_for_restore.assigning_server(restored, host.consul.members())

@@ -29,7 +29,9 @@ from nodeagent.machine.swarm_store import SwarmStore
 SNAPSHOT_S = 300  # for each part of Consul's answer
 CONNECT_TIMEOUT_S = 2.0
 MAX_PARALLEL_CONNECTIONS = 64
-LAST_OUTPUT_BYTES = 300  # of the output of an owner's command that fails
+# Of the output of an owner's command that fails. A longer last line is left out, because a secret
+# cannot be recognised without the text before it.
+LAST_OUTPUT_BYTES = 4096
 
 
 class _Consul(LocalConsul):
@@ -212,7 +214,8 @@ class LocalBackupTools:
                     raise OSError(f"it has not ended in {timeout_s:.0f} s") from None
                 raise
             if code:
-                output.seek(max(output.tell() - LAST_OUTPUT_BYTES, 0))
+                if output.seek(max(output.tell() - LAST_OUTPUT_BYTES, 0)):
+                    output.readline()
                 last_lines = output.read().decode("utf-8", "replace").strip().splitlines()[-1:]
                 raise OSError(": ".join([f"exit code {code}", *last_lines]))
 

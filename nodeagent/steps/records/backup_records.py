@@ -30,7 +30,7 @@ class BackupFailure:
     """The last failed attempt at something that has not succeeded since."""
 
     at: Seconds
-    error: Annotated[str, Key("words")]
+    error: Annotated[str, Key("words")]  # only servers have it: features/backups/shared_index.py
 
 
 @frozen_dataclass

@@ -85,6 +85,11 @@ class KvKeys:
         return f"{self.backups}restored"
 
     @property
+    def backup_errors(self) -> str:
+        """The errors of the failures in `backup_index`, which workers must not read."""
+        return f"{self.prefix}backup-errors"
+
+    @property
     def backup_claim(self) -> str:
         """Which server is creating, sending or restoring a backup."""
         return f"{self.prefix}backup-claim"
