@@ -29,6 +29,7 @@ MACHINE_ID = Path("/etc/machine-id")
 INSTANCE_ID = Path("/var/lib/cloud/data/instance-id")  # the provider's id, from cloud-init
 PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+MOUNT_TABLE = Path("/proc/1/mounts")  # the machine's, and not that of the agent's sandbox
 IN_CONTAINER = Path("/run/systemd/container")  # https://systemd.io/CONTAINER_INTERFACE/
 # Where most clouds have their metadata service, DigitalOcean among them
 # (https://docs.digitalocean.com/products/droplets/how-to/access-metadata/).

@@ -108,6 +108,8 @@ class SwarmNode:
     is_reachable: bool = False  # a manager that takes part in their quorum
     is_leader: bool = False
     labels: Mapping[str, str] = field(default_factory=dict)  # `docker node update --label-add`
+    # What its Engine says of it, by the keys of constraints: `node.hostname`, `engine.labels.NAME`
+    reported: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @frozen_dataclass

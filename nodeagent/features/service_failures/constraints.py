@@ -1,8 +1,7 @@
-"""Evaluates placement constraints as swarmkit's manager/constraint/constraint.go does."""
+"""Explains which placement constraints a node does not meet, and what would change that."""
 
 from __future__ import annotations
 
-import ipaddress
 import re
 import shlex
 from collections.abc import Iterator
@@ -10,86 +9,43 @@ from dataclasses import replace
 
 from nodeagent.features.service_failures.model import on_server
 from nodeagent.features.service_failures.swarm_objects import Node, Obstacle, Service, Swarm
-from nodeagent.machine.consul_responses import nested_object
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine import swarm_constraints
+from nodeagent.machine.model import SwarmNode, short_hostname
+from nodeagent.machine.swarm_constraints import NODE_LABELS, Constraint, parse_constraints
+from nodeagent.machine.swarm_mounts import local_mounts
+from nodeagent.machine.swarm_services import SwarmService
 
-NODE_LABELS = "node.labels."
-ENGINE_LABELS = "engine.labels."
 MIN_SIMILARITY = 0.8  # of a misspelt word, by difflib: one wrong letter in five
 # What people write, and what nodes report.
 SYNONYMS = {"master": "manager", "server": "manager", "amd64": "x86_64", "arm64": "aarch64"}
 
 
-@frozen_dataclass
-class Constraint:
-    """A constraint such as `node.role == manager`."""
-
-    text: str  # as the spec has it, which is what `--constraint-rm` wants
-    key: str  # in lower case, but for a label's name
-    wants_equal: bool
-    value: str
-
-    @property
-    def is_on_label(self) -> bool:
-        return self.key.startswith((NODE_LABELS, ENGINE_LABELS))
-
-    def is_met_by(self, node: Node) -> bool:
-        actual = _attributes(node).get(self.key, "" if self.is_on_label else None)
-        if actual is None:
-            return False
-        if self.key != "node.ip":
-            return (actual.lower() == self.value.lower()) == self.wants_equal
-        try:
-            network = ipaddress.ip_network(self.value, strict=False)
-            return (ipaddress.ip_address(actual) in network) == self.wants_equal
-        except ValueError:
-            return False
-
-
-def parse_constraints(template: JsonObject) -> list[Constraint]:
-    """Return the constraints in a task's spec."""
-    constraints = []
-    for text in nested_object(template, "Placement").get("Constraints") or ():
-        key, operator, value = text.partition("==" if "==" in text else "!=")
-        prefix, label = re.findall(r"(?is)^(\w+\.labels\.|.*)(.*)", key.strip())[0]
-        constraints.append(
-            Constraint(text, prefix.lower() + label, operator == "==", value.strip())
-        )
-    return constraints
-
-
 def meets_constraints(service: Service, node: Node) -> bool:
-    return all(constraint.is_met_by(node) for constraint in parse_constraints(service.template))
+    return swarm_constraints.meets_constraints(service.template, _swarm_node(node))
 
 
 def unmet_constraints(swarm: Swarm, service: Service, node: Node) -> Iterator[Obstacle]:
     """Yield an obstacle for each constraint of a service that a node does not meet."""
     for constraint in parse_constraints(service.template):
-        if constraint.is_met_by(node):
+        if constraint.is_met_by(_swarm_node(node)):
             continue
         cause = f"no node meets its constraint {constraint.text}"
-        if any(map(constraint.is_met_by, swarm.nodes)):
+        if any(constraint.is_met_by(_swarm_node(other)) for other in swarm.nodes):
             cause = f"no node that meets its constraint {constraint.text} meets the others too"
         detail = f"does not meet {constraint.text}: {_describe_value(constraint, node)}"
         obstacle = Obstacle(kind="constraint", cause=cause, detail=detail)
         yield _with_fix(obstacle, constraint, service, node)
 
 
+def _swarm_node(node: Node) -> SwarmNode:
+    reported = swarm_constraints.reported_attributes(node.data)
+    return SwarmNode(
+        node.id, node.name, node.role, node.state, labels=node.labels, reported=reported
+    )
+
+
 def _attributes(node: Node) -> dict[str, str]:
-    """Return a node's value for each key that a constraint can have."""
-    platform = nested_object(node.description, "Platform")
-    engine_labels = nested_object(node.description, "Engine", "Labels")
-    return {
-        "node.id": node.id,
-        "node.hostname": node.hostname,
-        "node.ip": nested_object(node.data, "Status").get("Addr") or "",
-        "node.role": node.role,
-        "node.platform.os": platform.get("OS") or "",
-        "node.platform.arch": platform.get("Architecture") or "",
-        **{NODE_LABELS + name: value for name, value in node.labels.items()},
-        **{ENGINE_LABELS + name: value for name, value in engine_labels.items()},
-    }
+    return swarm_constraints.attributes(_swarm_node(node))
 
 
 def _describe_value(constraint: Constraint, node: Node) -> str:
@@ -104,7 +60,7 @@ def _describe_value(constraint: Constraint, node: Node) -> str:
 def _with_fix(obstacle: Obstacle, constraint: Constraint, service: Service, node: Node) -> Obstacle:
     """Add what lets the service run on this node, unless only its owner can decide that."""
     remove = ("--constraint-rm", constraint.text)
-    has_data = any(mount.get("Type") != "tmpfs" for mount in service.mounts)
+    has_data = bool(local_mounts(SwarmService(service.id, 0, service.spec)))
     intended = _intended_constraint(constraint, node, has_data=has_data)
     if intended:
         return replace(
@@ -114,7 +70,12 @@ def _with_fix(obstacle: Obstacle, constraint: Constraint, service: Service, node
             is_misspelling=True,
         )
     is_label_missing = constraint.key not in _attributes(node) and constraint.wants_equal
-    if constraint.key.startswith(NODE_LABELS) and is_label_missing:
+    needs_label = constraint.key.startswith(NODE_LABELS) and is_label_missing
+    has_run_only_here = {task.node_id for task in service.tasks if task.node_id} == {node.id}
+    if has_data and not (needs_label and has_run_only_here):
+        advice = "choose its node yourself: its volumes and bind mounts do not move with it"
+        return replace(obstacle, advice=advice)
+    if needs_label:
         label = f"{constraint.key.removeprefix(NODE_LABELS)}={constraint.value}"
         command = ["docker", "node", "update", "--label-add", label, node.hostname or node.id]
         return replace(
@@ -122,9 +83,6 @@ def _with_fix(obstacle: Obstacle, constraint: Constraint, service: Service, node
             advice=f"the fix gives the label to {node.name}; name another node if that is meant",
             commands=(on_server(shlex.join(command)),),
         )
-    if has_data:
-        advice = "choose its node yourself: its volumes and bind mounts do not move with it"
-        return replace(obstacle, advice=advice)
     return replace(obstacle, advice="the fix removes the constraint", flags=remove)
 
 

@@ -10,6 +10,7 @@ import binascii
 from pathlib import Path
 
 from nodeagent.machine.model import JsonObject, SwarmInfo, SwarmNode, short_hostname
+from nodeagent.machine.swarm_constraints import reported_attributes
 
 _ORGANIZATION_OID = b"\x06\x03\x55\x04\x0a"  # the OID of O in an X.509 name, 2.5.4.10, in DER
 
@@ -78,6 +79,7 @@ def parse_swarm_node(node: JsonObject) -> SwarmNode:
         is_reachable=manager.get("Reachability") == "reachable",
         is_leader=bool(manager.get("Leader")),
         labels=spec.get("Labels") or {},
+        reported=reported_attributes(node),
     )
 
 

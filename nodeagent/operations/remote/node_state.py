@@ -21,7 +21,7 @@ from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.steps.node.adoption import Adoption
 
 # The beginning of scripts for `python3 -` on a node. Docker's client may be missing there.
-_ENGINE_CLIENT = f"""
+ENGINE_CLIENT = f"""
 import http.client, json, socket
 def engine(path):
     connection = http.client.HTTPConnection("docker")
@@ -33,7 +33,7 @@ def engine(path):
 """
 # Changes nothing, and prints the fields of NodeState as JSON. A request to the Engine's socket
 # would start an Engine that somebody has stopped.
-INSPECT_SCRIPT = f"""{_ENGINE_CLIENT}
+INSPECT_SCRIPT = f"""{ENGINE_CLIENT}
 import os, platform, subprocess
 def read(path):
     try:
@@ -74,7 +74,7 @@ print(json.dumps({{
 }}))
 """
 # On a manager, prints a ServiceTasks for each service that is no job, by its id.
-SERVICES_SCRIPT = f"""{_ENGINE_CLIENT}
+SERVICES_SCRIPT = f"""{ENGINE_CLIENT}
 print(json.dumps({{"services": {{
     service["ID"]: {{
         "name": service["Spec"]["Name"],
@@ -173,14 +173,9 @@ def read_states(
 ) -> dict[Target, NodeState | HostError]:
     """Return the state of each of these machines, or why it could not be read."""
 
-    def read_state(machine: Target) -> NodeState:
-        output = _run_python(cluster, machine, INSPECT_SCRIPT)
-        state = records.parse(NodeState, output)
-        if state is None:
-            raise HostError("inspect", machine.name, f"unclear answer: {one_line(output[:200])}")
-        return state
-
-    return cluster.on_each(read_state, machines)
+    return cluster.on_each(
+        lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState), machines
+    )
 
 
 def read_required_states(
@@ -217,10 +212,7 @@ def check_membership(cluster: RemoteCluster, states: Mapping[Target, NodeState])
 
 def read_services(cluster: RemoteCluster, server: Target) -> Mapping[str, ServiceTasks]:
     """Return the Swarm's services by their ids; raises HostError."""
-    listed = records.parse(_ServiceList, _run_python(cluster, server, SERVICES_SCRIPT))
-    if listed is None:
-        raise HostError("list the services on", server.name, "unclear answer")
-    return listed.services
+    return read_record(cluster, server, SERVICES_SCRIPT, _ServiceList).services
 
 
 def find_unlisted_nodes(cluster: RemoteCluster, server: Target) -> list[str]:
@@ -235,10 +227,16 @@ def find_unlisted_nodes(cluster: RemoteCluster, server: Target) -> list[str]:
     return [name for name in names if name not in listed]
 
 
-def _run_python(cluster: RemoteCluster, machine: Target, script: str) -> str:
+def read_record(
+    cluster: RemoteCluster, machine: Target, script: str, record_type: type[records.Record]
+) -> records.Record:
+    """Run a Python script on a machine, and return the record that it prints; raises HostError."""
     answer = cluster.shell.call(
         machine.ssh, "python3 -", stdin=script.encode(), timeout_s=COMMAND_TIMEOUT_S
     )
     if answer.exit_code != 0:
         raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))
-    return answer.output
+    record = records.parse(record_type, answer.output)
+    if record is None:
+        raise HostError("inspect", machine.name, f"unclear answer: {one_line(answer.output[:200])}")
+    return record
