@@ -402,6 +402,23 @@ class Pki(Protocol):
         """Decrypt a text that `seal` encrypted for the seed's CA; None for any other text."""
 
 
+class RemoteSession(Protocol):
+    """A script that runs on another machine until it is closed, or until this process ends.
+
+    It reads an empty line every `ssh_login.SESSION_KEEPALIVE_S`, and so can tell that this computer
+    has gone to sleep or lost its network.
+    """
+
+    def ask(self, *, timeout_s: float) -> str:
+        """Send it the line `?`, and return the next line that it prints.
+
+        Raises HostError if it has ended, could not be started, or prints none in time.
+        """
+
+    def close(self) -> None:
+        """Close its standard input, and wait a moment for its end."""
+
+
 class RemoteShell(Protocol):
     """Runs commands on other machines, each given as [USER@]HOST[:PORT]."""
 
@@ -427,6 +444,9 @@ class RemoteShell(Protocol):
 
         It has no time limit. Raises LoginError when there is no session, or it breaks off.
         """
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
+        """Start a script as `run` does, without waiting for it."""
 
     def known_host_key(self, machine: str) -> str:
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""

@@ -7,6 +7,7 @@ import shlex
 from typing import NamedTuple
 
 DEFAULT_USER = "root"
+SESSION_KEEPALIVE_S = 5  # between two empty lines to the script of a `RemoteSession`
 # A bare IPv6 address has several colons and no port; with a port, it is in brackets.
 _HOST_WITH_PORT = re.compile(r"(?:\[([^]]+)\]|([^:]+)):([0-9]{1,5})")
 

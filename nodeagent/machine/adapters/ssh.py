@@ -25,6 +25,7 @@ from typing import IO, BinaryIO
 
 from nodeagent.errors import HostError, HostKeyMismatch, LoginError
 from nodeagent.machine.adapters import subprocesses
+from nodeagent.machine.adapters.ssh_session import SshSession
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.ssh_login import DEFAULT_USER, Login, RemoteResult
 
@@ -121,6 +122,10 @@ class SshClient:
             hint = f"try: {Login.parse(machine).command_line()}"
             raise LoginError("run a command on", machine, "the connection has failed", hint)
         return exit_code
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> SshSession:
+        """Start a script that runs until the session is closed, or until this process ends."""
+        return SshSession(machine, self._ssh_command(machine, script, arguments))
 
     def _ssh_command(self, machine: str, script: str, arguments: Sequence[str]) -> list[str]:
         login = Login.parse(machine)

@@ -14,6 +14,7 @@ import yaml
 
 from nodeagent.errors import HostKeyMismatch, LoginError
 from nodeagent.features.backups.restore_source import RestoreSource
+from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import cloud_config, machine_list, ssh_installer
 from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
@@ -102,6 +103,9 @@ class FakeShell:
         self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
     ) -> int:
         raise AssertionError((machine, script, arguments, output))
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
+        raise AssertionError((machine, script, arguments))
 
     def is_port_reachable(self, machine: str, port: int) -> bool:
         assert port == 2377

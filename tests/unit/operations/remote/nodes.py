@@ -16,6 +16,7 @@ import yaml
 
 from nodeagent import paths
 from nodeagent.errors import Exit, LoginError
+from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import cloud_config, ssh_installer
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
@@ -168,6 +169,9 @@ class Shell:
 
     def known_host_key(self, machine: str) -> str:
         raise AssertionError(machine)
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
+        raise AssertionError((machine, script, arguments))
 
     def is_port_reachable(self, machine: str, port: int) -> bool:
         raise AssertionError((machine, port))
