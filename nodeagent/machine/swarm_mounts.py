@@ -57,9 +57,10 @@ class SharedStorage:
         return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
 
 
-def local_mounts(
-    service: SwarmService, shared: SharedStorage = SharedStorage()
-) -> list[LocalMount]:
+NOTHING_SHARED = SharedStorage()
+
+
+def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[LocalMount]:
     """Return the named volumes and writable bind mounts that have the owner's data on one node.
 
     A volume without a name is left out, since every new task gets an empty one.

@@ -15,7 +15,7 @@ from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.machine.swarm_constraints import attributes, meets_constraints
-from nodeagent.machine.swarm_mounts import DISPOSABLE_LABEL, SharedStorage, local_mounts
+from nodeagent.machine.swarm_mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
 
 
@@ -57,13 +57,6 @@ class LocalData:
         lines = (*_placement(constraint), f"  max_replicas_per_node: {limit}")
         return Pinning(tuple(commands), lines)
 
-    @property
-    def disposable_command(self) -> str:
-        label = f"{DISPOSABLE_LABEL}=true"
-        return _command(
-            "docker", "service", "update", "--detach", "--label-add", label, self.service
-        )
-
 
 def _command(*words: str) -> str:
     """Root on a worker chooses its host name, so each word is quoted."""
@@ -104,7 +97,7 @@ def find(
         }
         hostnames = tuple(sorted(attributes(node)["node.hostname"] for node in own_nodes))
         for name in sorted(tasks_by_name):
-            shared = shared_by_node.get(name, SharedStorage())
+            shared = shared_by_node.get(name, NOTHING_SHARED)
             if with_room - {name} and local_mounts(service, shared):
                 found.append(LocalData(service.name, name, hostnames))
     return tuple(found)

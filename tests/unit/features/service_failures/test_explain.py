@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nodeagent.features.service_failures import ended_tasks, read_swarm
-from nodeagent.features.service_failures.constraints import parse_constraints
+from nodeagent.features.service_failures.constraints import meets_constraints
 from nodeagent.features.service_failures.explain import (
     explain_services,
     is_suspect,
@@ -22,7 +22,7 @@ from nodeagent.features.service_failures.model import (
     SwarmState,
     on_node,
 )
-from nodeagent.features.service_failures.swarm_objects import Node
+from nodeagent.features.service_failures.swarm_objects import Node, Service
 from nodeagent.machine.model import JsonObject
 
 NOW = 1_798_539_371.0
@@ -149,6 +149,7 @@ GLOBAL: JsonObject = {"Global": {}}
 JOB: JsonObject = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
 NONE = {"Condition": "none"}
 ON_FAILURE = {"Condition": "on-failure"}
+WITH_DATA = {"Mounts": [{"Type": "volume", "Source": "data"}]}
 PENDING = task("pending")
 VOLUME = {"Mounts": [{"Type": "volume", "VolumeOptions": {"DriverConfig": {"Name": "nfs"}}}]}
 LOOP = (task("failed", 30, lived_s=8), task("failed", 22, lived_s=8), task("failed", 14, lived_s=8))
@@ -195,10 +196,22 @@ FAULTS: dict[str, tuple[tuple[JsonObject, ...], str, str, list[str]]] = {
         ],
     ),
     "the node with its data is gone": (
-        (service("node.hostname==worker2", ContainerSpec={"Mounts": [{"Type": "bind"}]}), PENDING),
+        (service("node.hostname==worker2", ContainerSpec=WITH_DATA), PENDING),
         "constraint",
         "its node.hostname is worker",
         [],
+    ),
+    "a label is missing, and nothing shows which node has its data": (
+        (service("node.labels.db==yes", ContainerSpec=WITH_DATA), PENDING),
+        "constraint",
+        "choose its node yourself",
+        [],
+    ),
+    "a label is missing on the node that has its data": (
+        (service("node.labels.db==yes", ContainerSpec=WITH_DATA), task("shutdown", 900), PENDING),
+        "constraint",
+        "no such label",
+        ["docker node update --label-add db=yes worker"],
     ),
     "a global service fits no node": (
         (service("node.role==master", mode=GLOBAL),),
@@ -481,8 +494,8 @@ def test_a_paused_update_is_rolled_back_only_to_a_spec_that_worked(
     ],
 )
 def test_constraints_are_read_as_swarmkit_reads_them(text: str, is_met: bool) -> None:
-    [constraint] = parse_constraints({"Placement": {"Constraints": [text]}})
-    assert constraint.is_met_by(Node(node("worker", Labels={"Zone": "A"}))) == is_met
+    labelled = Node(node("worker", Labels={"Zone": "A"}))
+    assert meets_constraints(Service(service(text)), labelled) == is_met
 
 
 @pytest.mark.parametrize(
