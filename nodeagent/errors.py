@@ -162,6 +162,23 @@ class HostKeyMismatch(HostError):
         super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
 
 
+class WrongMachine(HostError, RefusedError):
+    """Another machine answers at a login than the cluster's directory means; it got no command.
+
+    A verb that only reads goes on with the other machines, as after any HostError.
+    """
+
+    exit_code = Exit.BLOCKED
+
+    def __init__(self, name: str, problem: str, fix: str) -> None:
+        """`problem` is worded to follow the machine's name."""
+        super().__init__("work on", name, f"it {problem}", fix)
+        self._message = f"{name} {problem}: {fix}"
+
+    def __str__(self) -> str:
+        return self._message
+
+
 def without_tokens(text: str) -> str:
     """Return another program's text with the value of each `token=…` masked.
 

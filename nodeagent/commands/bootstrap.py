@@ -7,7 +7,6 @@ It runs on the owner's computer and needs no root there. It prints its progress;
 from __future__ import annotations
 
 import argparse
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -104,8 +103,7 @@ def make_nodes(path: Path, request: BootstrapRequest) -> None:
     had_cluster = bootstrap.run(request)
     has_node_files = bootstrap.directory.files.exists(path / "nodes")  # which may need a push
     if (had_cluster or has_node_files) and not request.is_plan:
-        cluster = replace(open_cluster(path), shell=bootstrap.shell)  # which has its connections
-        make_pusher(cluster).push_servers()
+        make_pusher(open_cluster(path, bootstrap.client)).push_servers()
 
 
 def print_next_steps(directory: ClusterDirectory) -> None:
@@ -147,7 +145,7 @@ def make_bootstrap(path: Path) -> Bootstrap:
     directory.files.make_private_directory(path)
     return Bootstrap(
         directory=directory,
-        shell=SshClient(directory.known_hosts_file),
+        client=SshClient(directory.known_hosts_file),
         web=WebFetcher(),
         pki=LocalPki(),
         clock=SystemClock(),

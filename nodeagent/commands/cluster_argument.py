@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from nodeagent.errors import UsageError
 
 if TYPE_CHECKING:
+    from nodeagent.machine.protocols import RemoteShell
     from nodeagent.operations.remote.cluster import RemoteCluster
 
 PLAN_HELP = "show what would be done; change nothing"
@@ -27,8 +28,11 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
 
 
-def open_cluster(path: Path) -> RemoteCluster:
-    """Return the cluster of this directory; raises UsageError if it lists no machines."""
+def open_cluster(path: Path, client: RemoteShell | None = None) -> RemoteCluster:
+    """Return the cluster of this directory; raises UsageError if it lists no machines.
+
+    `client` is one that has connections to them already.
+    """
     from nodeagent.machine.adapters.clock import SystemClock
     from nodeagent.machine.adapters.files import LocalFiles
     from nodeagent.machine.adapters.ssh import SshClient
@@ -44,8 +48,12 @@ def open_cluster(path: Path) -> RemoteCluster:
             f"{path} has no list of machines; this adds it, and changes no node that runs: "
             f"nodeagent bootstrap {path} MACHINES"
         )
-    shell = SshClient(directory.known_hosts_file)
-    return RemoteCluster(directory, machines, shell, SystemClock(), say)
+    client = client or SshClient(directory.known_hosts_file)
+    return RemoteCluster(directory, machines, client, SystemClock(), say, _say_on_stderr)
+
+
+def _say_on_stderr(message: str) -> None:
+    sys.stderr.write(f"{message}\n")
 
 
 def say(message: str) -> None:

@@ -39,7 +39,6 @@ def run(arguments: argparse.Namespace) -> int:
     cluster = open_cluster(arguments.directory)
     directory = cluster.directory
     states = node_state.read_required_states(cluster, arguments.without)
-    node_state.check_membership(cluster, states)
     nodes = {machine: state for machine, state in states.items() if state.is_installed}
     if not nodes:
         say(f"No machine in {directory.machines_file} has nodeagent.")

@@ -70,9 +70,9 @@ class SwarmSurvey:
         names = {node.name for node in self.manager.nodes if node.id in self.left_out}
         return sorted(map(one_line, names - {member.name for member in self.members}))
 
-    def check(self, cluster: str) -> None:
+    def check(self) -> None:
         """Raise RefusedError with every obstacle to adopting this Swarm."""
-        obstacles = [each for member in self.members for each in _obstacles(member, cluster)]
+        obstacles = [each for member in self.members for each in _obstacles(member)]
         for name, count in Counter(member.name for member in self.members).items():
             if count > 1:
                 obstacles.append(f"{count} nodes are called {name}: hostnamectl set-hostname NAME")
@@ -190,11 +190,9 @@ def _describe_member(member: AdoptionCandidate) -> str:
     )
 
 
-def _obstacles(member: AdoptionCandidate, cluster: str) -> Iterator[str]:
-    """Yield each reason why this machine cannot be adopted into the cluster of this name."""
+def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
+    """Yield each reason why this machine cannot be adopted."""
     name, facts = member.name, member.facts
-    if facts.cluster not in ("", cluster):
-        yield f"{name} is a node of cluster {facts.cluster}"
     if not re.fullmatch(NODE_NAME_PATTERN, name):
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
     if facts.python < MIN_PYTHON:

@@ -14,7 +14,7 @@ from nodeagent.machine.sanitize_output import one_line
 
 # Runs on the machine as `python3 -`, and needs nothing but Python.
 INSPECT_SCRIPT = r"""
-import http.client, json, os, pathlib, platform, re, socket, subprocess, sys
+import http.client, json, os, pathlib, platform, socket, subprocess, sys
 
 def read(path):
     return pathlib.Path(path).read_text(errors="replace") if os.path.isfile(path) else ""
@@ -41,7 +41,6 @@ ports = set()
 for table, state in (("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07")):
     rows = [line.split() for line in read("/proc/net/" + table).splitlines()[1:]]
     ports |= {int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == state}
-cluster = re.search(r"^cluster: *['\"]?([\w-]+)", read("/etc/nodeagent/node.yaml"), re.M)
 spec = (swarm.get("Cluster") or {}).get("Spec") or {}
 print(json.dumps({
     "hostname": socket.gethostname(),
@@ -53,7 +52,7 @@ print(json.dumps({
     ],
     "ports": sorted(ports),
     "has_ufw": "ENABLED=yes" in read("/etc/ufw/ufw.conf"),
-    "cluster": cluster[1] if cluster else "",
+    "is_node": bool(read("/etc/nodeagent/node.yaml")),
     "is_half_installed": os.path.exists(sys.argv[1]),
     "is_adopted": os.path.exists(sys.argv[2]),
     "engine": info.get("ServerVersion", ""),
@@ -99,7 +98,7 @@ class SwarmMachineFacts:
     addresses: Mapping[str, str]  # each with its network
     ports: frozenset[int]  # on which something listens
     has_ufw: bool
-    cluster: str  # the cluster that it is already a node of; "" if none
+    is_node: bool  # of this cluster, since CheckedShell reaches none of another
     is_half_installed: bool
     is_adopted: bool
     engine: str  # its version; "" if no Engine answers
@@ -116,7 +115,7 @@ class SwarmMachineFacts:
 
     @property
     def is_installed(self) -> bool:
-        return bool(self.cluster) and not self.is_half_installed
+        return self.is_node and not self.is_half_installed
 
 
 def parse_facts(login: str, output: str) -> SwarmMachineFacts:
@@ -140,7 +139,7 @@ def _facts_from_json(answer: JsonObject) -> SwarmMachineFacts:
         addresses={str(each.ip): str(each.network) for each in interfaces},
         ports=frozenset(map(int, answer["ports"])),
         has_ufw=answer["has_ufw"] is True,
-        cluster=short_text("cluster"),
+        is_node=answer["is_node"] is True,
         is_half_installed=answer["is_half_installed"] is True,
         is_adopted=answer["is_adopted"] is True,
         engine=short_text("engine"),

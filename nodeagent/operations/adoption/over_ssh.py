@@ -18,7 +18,12 @@ from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.adoption import inspect_machine
 from nodeagent.operations.adoption.assess_swarm import CONSUL_PORTS, AdoptionCandidate, SwarmSurvey
 from nodeagent.operations.adoption.inspect_machine import SwarmMachineFacts
-from nodeagent.operations.provision import cloud_config, directory_entries, machine_list
+from nodeagent.operations.provision import (
+    cloud_config,
+    cluster_key,
+    directory_entries,
+    machine_list,
+)
 from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.operations.provision.cloud_config import StagedFile
 from nodeagent.operations.provision.machine_list import Target
@@ -85,6 +90,7 @@ class Adopter:
         # The address may come from a manager, which can report anything.
         if not machine_list.LOGIN.fullmatch(target.ssh):
             return LoginError("log in to", target.name, "it has no address")
+        self.ssh.shell.use_names([target])
         try:
             files = (str(paths.CLOUD_INIT_SCRIPT), str(paths.ADOPTED))
             return inspect_machine.parse_facts(
@@ -102,7 +108,7 @@ class Adopter:
 
         Raises RefusedError before anything is changed, and HostError.
         """
-        survey.check(self.name)
+        survey.check()
         processor = survey.servers[0].facts.processor
         for member in survey.new_members:
             if member.facts.processor != processor:
@@ -167,7 +173,7 @@ class Adopter:
         offset = cluster.consul.port_offset or 0
         for member in survey.new_members:
             taken = member.facts.ports.intersection(port + offset for port in CONSUL_PORTS)
-            if taken and not member.facts.cluster:
+            if taken and not member.facts.is_node:
                 raise RefusedError(
                     f"port {min(taken)} is taken on {member.name}: give consul.port_offset in "
                     f"{self.name}/cluster.yaml, such as 1000"
@@ -206,6 +212,10 @@ class Adopter:
             raise RefusedError(
                 f"{', '.join(sorted(others))} joined later: there, nodeagent leave comes first"
             )
+        adopted = [member.target for member in self._adopted_members(survey)]
+        ssh = self.ssh
+        for notice in cluster_key.save_before_reset(ssh.directory, ssh.shell, adopted, ssh.pki):
+            ssh.say(notice)
         for member in self._adopted_members(survey):
             self._run_on_member(
                 member, "restore its original options", _IF_INSTALLED + "nodeagent adopt --as-found"
@@ -216,9 +226,6 @@ class Adopter:
     def _adopted_members(self, survey: SwarmSurvey) -> list[AdoptionCandidate]:
         """Return the adopted nodes of this cluster: workers first, the Swarm's leader last."""
         members = [each for each in survey.members if each.facts.is_adopted]
-        for member in members:
-            if member.facts.cluster not in ("", self.name):
-                raise RefusedError(f"{member.name} is a node of cluster {member.facts.cluster}")
         return sorted(members, key=lambda each: (each.is_server, each.swarm_node.is_leader))
 
     def _run_on_member(self, member: AdoptionCandidate, action: str, script: str) -> None:

@@ -34,11 +34,13 @@ from nodeagent.operations.provision import (
     cluster_files,
     directory_entries,
     exposure,
+    fingerprints,
     machine_addresses,
     machine_list,
     preflight,
     renew_directory,
 )
+from nodeagent.operations.provision.checked_shell import CheckedShell
 from nodeagent.operations.provision.cloud_config import StagedFile, with_setting
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
 from nodeagent.operations.provision.directory_entries import as_listed, not_among, servers_among
@@ -50,7 +52,7 @@ from nodeagent.operations.provision.read_cluster_yaml import (
     StrictCheck,
 )
 from nodeagent.operations.provision.ssh_installer import SshInstaller, parse_user_data
-from nodeagent.spec import edit_in_place, spec
+from nodeagent.spec import cluster_secrets, edit_in_place, spec
 from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 
 Sections = Mapping[str, Any]  # of a cluster file
@@ -80,12 +82,16 @@ class Bootstrap:
     """Turns machines into nodes; `say` prints a line of progress."""
 
     directory: ClusterDirectory
-    shell: RemoteShell
+    client: RemoteShell  # only for `shell`, which checks whom it reaches
     web: Web
     pki: Pki
     clock: Clock
     say: Callable[[str], None]
     check_strictly: StrictCheck = lambda _cluster, _file_name, _lines: None
+
+    @cached_property
+    def shell(self) -> CheckedShell:
+        return CheckedShell(self.client, self.directory, self.say, accepts_new_machines=True)
 
     @cached_property
     def installer(self) -> SshInstaller:
@@ -98,16 +104,19 @@ class Bootstrap:
         one cannot be reached or does not become ready.
         """
         self.directory.check_own_cloud_config()
+        self.shell.use_names(request.targets)
         facts = self.installer.inspect_all(request.targets)
         requested_names = set(facts)
         targets = (*self._find_listed_nodes(request, facts), *request.targets)
-        preflight.check_machines(targets, facts, request.name)
+        preflight.check_machines(targets, facts)
         request = replace(request, targets=self._with_roles(targets, facts))
-        nodes = [target for target in request.targets if facts[target.name].cluster]
+        nodes = [target for target in request.targets if facts[target.name].is_node]
         running_servers = [server for server in request.servers if server in nodes]
         if request.source is not None:
             _check_servers_are_new(request.source, running_servers, facts)
         if running_servers:
+            if self.directory.has_other_key():
+                raise self.directory.other_key_error()
             directory_entries.check_cluster_yaml(
                 self.directory, running_servers[0], nodes, facts, is_plan=request.is_plan
             )
@@ -143,11 +152,7 @@ class Bootstrap:
             return []
         others = not_among(self.directory.machines(), request.targets)
         answers = self.installer.inspect_reachable(others)
-        nodes = [
-            other
-            for other in others
-            if other.name in answers and answers[other.name].cluster == request.name
-        ]
+        nodes = [other for other in others if other.name in answers and answers[other.name].is_node]
         if any(answers[node.name].role == "server" for node in nodes):
             facts |= {node.name: answers[node.name] for node in nodes}
             return nodes
@@ -162,7 +167,7 @@ class Bootstrap:
         self, request: BootstrapRequest, facts: FactsByName, running_servers: Sequence[Target]
     ) -> list[Target]:
         """Check and install the machines that are not nodes yet; return them with addresses."""
-        targets = [target for target in request.targets if not facts[target.name].cluster]
+        targets = [target for target in request.targets if not facts[target.name].is_node]
         server = next(iter(running_servers), None)
         preflight.check_processors(targets, facts, server)
         preflight.check_host_names(targets, facts)
@@ -189,7 +194,7 @@ class Bootstrap:
                 request, targets, cluster, facts[targets[0].name].processor
             )
             # Before the installation, so that `diagnose` and `logs` can explain one that fails.
-            nodes = [target for target in request.targets if facts[target.name].cluster]
+            nodes = [target for target in request.targets if facts[target.name].is_node]
             renew_directory.complete_cluster_yaml(self.directory, cluster)
             self.directory.write_machines([as_listed(each, facts) for each in (*nodes, *targets)])
         self._install_all(targets, facts, staged, cluster)
@@ -230,7 +235,7 @@ class Bootstrap:
     ) -> None:
         """Raise RefusedError if new machines cannot close the cluster's ports, or expose them."""
         spec_location = str(self.directory.cluster_yaml().path)
-        if any(facts[server.name].cluster for server in request.servers):
+        if any(facts[server.name].is_node for server in request.servers):
             spec_location += f" and run `nodeagent push {self.directory.path}`"
         if cluster.ports.is_cluster_closed:
             preflight.check_nftables(targets, facts, spec_location)
@@ -256,7 +261,7 @@ class Bootstrap:
         self, request: BootstrapRequest, facts: FactsByName, new_nodes: Sequence[Target]
     ) -> None:
         """Print the name, addresses and role of each machine; with --plan, what it would get."""
-        nodes = [target for target in request.targets if facts[target.name].cluster]
+        nodes = [target for target in request.targets if facts[target.name].is_node]
         machines = [*(as_listed(node, facts) for node in nodes), *new_nodes]
         self.say(machine_list.dump(machines).rstrip())
         warning = machine_list.role_warning(machines)
@@ -358,6 +363,8 @@ class Bootstrap:
         elif cluster.is_secured:
             file, files = self.directory.secrets_file, self.directory.files
             keys = cluster_files.load_or_create_keys(file, files, self.pki, self.clock)
+        keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
+        self.directory.record_fingerprints(fingerprints.of_secrets(keys_text))
         if program is not None:
             digest = self.web.digest(str(program))
             cluster = replace(cluster, agent=Agent(sha256=digest))

@@ -7,14 +7,17 @@ without the files that hold keys.
 
 from __future__ import annotations
 
+import itertools
 import re
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodeagent.errors import UsageError
+from nodeagent.errors import RefusedError, UsageError
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Files
-from nodeagent.operations.provision import cluster_files, machine_list
+from nodeagent.operations.provision import cluster_files, fingerprints, machine_list
+from nodeagent.operations.provision.fingerprints import Fingerprints
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.merge_user_data import check_own, merge_cloud_config
 from nodeagent.operations.provision.read_cluster_yaml import (
@@ -30,7 +33,7 @@ MACHINES_HEADER = """\
 """
 _TABLE_HEADING = re.compile(r"^NAME\s+LOGIN\s+ADDRESS\s+ROLE\s*$", re.MULTILINE)
 #: As lines of .gitignore. The user-data holds keys, too.
-FILES_WITH_KEYS = (f"/{cluster_files.SECRETS_FILE_NAME}", "/server.yaml", "/worker.yaml")
+FILES_WITH_KEYS = ("/secrets.json", "/secrets.json.*", "/server.yaml", "/worker.yaml")
 
 
 @frozen_dataclass
@@ -51,6 +54,10 @@ class ClusterDirectory:
     @property
     def known_hosts_file(self) -> Path:
         return self.path / "known_hosts"
+
+    @property
+    def fingerprints_file(self) -> Path:
+        return self.path / "fingerprints"
 
     def user_data_file(self, role: Role) -> Path:
         return self.path / f"{role}.yaml"
@@ -86,11 +93,68 @@ class ClusterDirectory:
         named = (self.cluster_yaml().content or {}).get("cluster")
         return self.path.resolve().name if named is None else str(named)
 
+    def has_security_off(self) -> bool:
+        return (self.cluster_yaml().content or {}).get("security") in ("off", False)
+
+    def fingerprints(self) -> Fingerprints:
+        """Return those of the cluster's keys; none without security, or if they are not known.
+
+        The directory of an earlier release has no record of them, and secrets.json stands in.
+        """
+        recorded = self._recorded_fingerprints()
+        return recorded if recorded or self.has_security_off() else self._secrets_fingerprints()
+
+    def fingerprints_source(self) -> Path:
+        return self.fingerprints_file if self._recorded_fingerprints() else self.secrets_file
+
+    def _recorded_fingerprints(self) -> Fingerprints:
+        return fingerprints.parse(self.files.read(self.fingerprints_file) or "")
+
+    def _secrets_fingerprints(self) -> Fingerprints:
+        return fingerprints.of_secrets(self.files.read(self.secrets_file) or "")
+
+    def record_fingerprints(self, present: Fingerprints) -> None:
+        """Record these. Those of the same cluster stay: a node may have missed a rotation."""
+        known = self.fingerprints()
+        updated = known | present if known & present else present
+        if not updated:
+            self.files.remove(self.fingerprints_file)
+        elif updated != self._recorded_fingerprints():
+            self.files.write(self.fingerprints_file, fingerprints.dump(updated), 0o644)
+
+    def has_other_key(self) -> bool:
+        """Whether secrets.json is of another cluster, as after a colleague has created it anew."""
+        recorded, own = self._recorded_fingerprints(), self._secrets_fingerprints()
+        return bool(recorded and own) and recorded.isdisjoint(own)
+
+    def other_key_error(self) -> RefusedError:
+        return RefusedError(
+            f"{self.secrets_file} has the key of another cluster, perhaps of an earlier "
+            f"{self.cluster_name()}, whose backups it opens. Move it away, and run this again: "
+            f"{self._command_to_move(self.secrets_file)}"
+        )
+
+    def command_to_forget_keys(self) -> str:
+        """Return the command after which the directory takes its keys from the servers again."""
+        files = [self.fingerprints_file, self.secrets_file]
+        return " && ".join(self._command_to_move(file) for file in files if self.files.exists(file))
+
+    def _command_to_move(self, file: Path) -> str:
+        return shlex.join(["mv", str(file), str(self.unused_name(file))])
+
+    def unused_name(self, file: Path) -> Path:
+        """Return the name under which to keep a file that is replaced, such as secrets.json.1."""
+        names = (file.with_name(f"{file.name}.{number}") for number in itertools.count(1))
+        return next(name for name in names if not self.files.exists(name))
+
     def check_files(self) -> None:
         """Raise UsageError if cluster.yaml is missing, or a file in nodes/ would be ignored.
 
-        Raises SpecError for a cloud-config.yaml that cannot be merged.
+        Raises SpecError for a cloud-config.yaml that cannot be merged, and RefusedError for the
+        key of another cluster.
         """
+        if self.has_other_key():
+            raise self.other_key_error()
         cluster_yaml = self.cluster_yaml()
         if not cluster_yaml.text.strip():
             raise UsageError(

@@ -83,7 +83,7 @@ def add_nodes(
     # A role that the owner has edited in the list stays there, for `push`.
     listed_roles = {each.name: each.role for each in listed}
     for node in nodes:
-        if not facts[node.name].cluster:
+        if not facts[node.name].is_node:
             listed_roles.pop(facts[node.name].hostname, None)
     directory.write_machines(
         [replace(each, role=listed_roles.get(each.name, each.role)) for each in machines]
@@ -114,7 +114,7 @@ def _parse_spec(node: Target, facts: FactsByName) -> Spec:
 def as_listed(target: Target, facts: FactsByName) -> Target:
     """Return a machine for the directory's list, with its name and address as a node."""
     machine = facts[target.name]
-    address = machine_addresses.resolve(machine.spec_address, machine) if machine.cluster else ""
+    address = machine_addresses.resolve(machine.spec_address, machine) if machine.is_node else ""
     is_valid_name = re.fullmatch(NODE_NAME_PATTERN, machine.hostname)
     name = machine.hostname if is_valid_name else target.name
     return replace(target, name=name, address=address or target.address)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import field
 from ipaddress import IPv4Interface
 from typing import get_args
 
+import yaml
+
 from nodeagent.errors import HostError
 from nodeagent.machine import json_text
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.sanitize_output import one_line
-from nodeagent.spec import value_types
+from nodeagent.spec import document, value_types
 from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.spec import Role
 
@@ -70,9 +73,9 @@ class MachineFacts:
         return [address for address in addresses if not address.startswith("127.")]
 
     @property
-    def cluster(self) -> str:
-        """The cluster that it is already a node of; "" if none."""
-        return top_level_value(self.spec, "cluster")
+    def is_node(self) -> bool:
+        """Whether it is a node already. CheckedShell reaches none of another cluster."""
+        return bool(self.spec)
 
     @property
     def role(self) -> Role | None:
@@ -83,15 +86,39 @@ class MachineFacts:
     @property
     def spec_address(self) -> str:
         """The `address` in its spec; "" if it is not a node, or that is invalid."""
-        found = re.search(r"^address: *['\"]?([\w.:/@-]{1,64})", self.spec, re.MULTILINE | re.ASCII)
-        return found[1] if found and value_types.ADDRESS.error_hint(found[1]) is None else ""
+        address = top_level_value(self.spec, "address")
+        return address if value_types.ADDRESS.error_hint(address) is None else ""
 
 
-def top_level_value(spec_text: str, key: str) -> str:
-    """Return a word without parsing the spec, which may be broken or of a newer release."""
-    pattern = rf"(?:^|^{{.*[ ,]|^{{)['\"]?{key}['\"]?: *['\"]?([A-Za-z0-9_-]{{1,64}})"
-    found = re.search(pattern, spec_text, re.MULTILINE)
-    return found[1] if found else ""
+def top_level_value(text: str, key: str) -> str:
+    """Return the word that a key has in a spec, or in JSON; "" if it has none.
+
+    The spec is not validated, since it may be of a newer release. If it is not even YAML, each line
+    that is not indented is read by itself.
+    """
+    text = text[: document.MAX_BYTES]
+    words = _top_level_words(text)
+    if words is None:
+        lines = [line for line in text.splitlines() if line.startswith(key)]
+        words = _top_level_words(lines[0]) if lines else None
+    return (words or {}).get(key, "")
+
+
+@functools.lru_cache(maxsize=256)
+def _top_level_words(text: str) -> Mapping[str, str] | None:
+    """Return the keys whose values are single words; None if the text is no YAML mapping."""
+    try:
+        root = yaml.compose(text, document.Loader)  # which expands no alias
+    except (yaml.YAMLError, RecursionError, ValueError):
+        return None
+    if not isinstance(root, yaml.MappingNode):
+        return None
+    words = {}
+    for key, value in root.value:
+        is_scalar = isinstance(key, yaml.ScalarNode) and isinstance(value, yaml.ScalarNode)
+        if is_scalar and re.fullmatch(r"[\w.:/@-]{1,64}", value.value, re.ASCII):
+            words[key.value] = value.value
+    return words
 
 
 FactsByName = Mapping[str, MachineFacts]  # by the names of the targets

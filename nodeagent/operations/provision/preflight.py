@@ -22,15 +22,10 @@ MIN_PYTHON = (3, 10)
 MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
 
 
-def check_machines(targets: Sequence[Target], facts: FactsByName, cluster: str) -> None:
-    """Refuse a node of another cluster, an old Python, and a machine that is listed twice."""
+def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
+    """Refuse an old Python, and a machine that is listed twice."""
     for target in targets:
         machine = facts[target.name]
-        if machine.cluster not in ("", cluster):
-            raise RefusedError(
-                f"{target.name} is a node of cluster {machine.cluster}: take it out of the list, "
-                "or out of that cluster (nodeagent leave, then nodeagent reset there)"
-            )
         if machine.python < MIN_PYTHON:
             version = ".".join(map(str, machine.python))
             raise RefusedError(
@@ -76,7 +71,7 @@ def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
     They are left to their owner to change, as /etc/hosts, mail and certificates may depend on them.
     """
     counts = Counter(machine.hostname for machine in facts.values())
-    node_names = {machine.hostname for machine in facts.values() if machine.cluster}
+    node_names = {machine.hostname for machine in facts.values() if machine.is_node}
     problems = []
     commands = []
     for target in new_targets:

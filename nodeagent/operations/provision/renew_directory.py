@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from nodeagent.errors import HostError, Secret, SpecError
+from nodeagent.errors import HostError, Secret
 from nodeagent.features.ports.cluster_firewall import IPV4
 from nodeagent.machine import json_text
 from nodeagent.machine.protocols import Pki
-from nodeagent.operations.provision import cloud_config, cluster_files
+from nodeagent.operations.provision import cloud_config, cluster_files, cluster_key
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.ssh_installer import SshInstaller
-from nodeagent.spec import cluster_secrets, edit_in_place, settings, spec
-from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec import edit_in_place, settings, spec
 from nodeagent.spec.spec import Agent, Cluster, Role, Spec
 
 CLUSTER_YAML_HEADER = """\
@@ -84,8 +82,10 @@ def renew_user_data(
         directory.user_data_file("server"): directory.with_own_cloud_config(for_servers),
         directory.user_data_file("worker"): directory.with_own_cloud_config(for_workers),
     }
+    notice = cluster_key.renew(directory, secrets_in_user_data(for_servers), pki)
+    if notice:
+        installer.say(notice)
     cluster_files.replace_user_data(texts, directory.files)
-    renew_keys(directory, secrets_in_user_data(for_servers), pki)
     return for_workers
 
 
@@ -124,23 +124,3 @@ def _staged_text(user_data: str, name: str) -> str:
     return next(
         (file.text for file in cloud_config.parse_files(user_data) if file.path == path), ""
     )
-
-
-def renew_keys(directory: ClusterDirectory, servers_text: str, pki: Pki) -> None:
-    """Write a server's secrets.json if the directory has none, or an older one of that cluster."""
-    own_text = directory.files.read(directory.secrets_file)
-    with contextlib.suppress(SpecError):
-        servers_keys = _parse_keys(servers_text, pki)
-        if own_text is not None:
-            own_keys = _parse_keys(own_text, pki)
-            is_same_cluster = own_keys.cluster_key == servers_keys.cluster_key
-            if not is_same_cluster or own_keys.serial >= servers_keys.serial:
-                return
-        directory.ignore_keys_in_git()
-        directory.files.write(directory.secrets_file, servers_text, 0o600)
-
-
-def _parse_keys(text: str, pki: Pki) -> ServerSecrets:
-    keys = cluster_secrets.parse(text, cluster_files.SECRETS_FILE_NAME, "server", pki)
-    assert isinstance(keys, ServerSecrets)
-    return keys

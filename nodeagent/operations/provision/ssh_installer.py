@@ -137,20 +137,14 @@ class SshInstaller:
         raise errors[-1]
 
     def ask(self, target: Target, script: str, *arguments: str) -> str:
-        """Run a Python script on the machine and return its output; report a new host key."""
-        was_known = self.shell.known_host_key(target.ssh) != ""
-        try:
-            return self.shell.run(
-                target.ssh,
-                'python3 - "$@"',
-                *arguments,
-                stdin=script.encode(),
-                timeout_s=COMMAND_TIMEOUT_S,
-            )
-        finally:
-            key = "" if was_known else self.shell.known_host_key(target.ssh)
-            if key:
-                self.say(f"{target.name}: first contact, trusted by its key {key}")
+        """Run a Python script on the machine and return its output."""
+        return self.shell.run(
+            target.ssh,
+            'python3 - "$@"',
+            *arguments,
+            stdin=script.encode(),
+            timeout_s=COMMAND_TIMEOUT_S,
+        )
 
     def inspect_reachable(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
         """Return the facts about those of these machines that answer at the first attempt."""

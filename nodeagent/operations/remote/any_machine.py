@@ -6,14 +6,15 @@ names that they had there, and need only the JSON keys that it prints.
 
 from __future__ import annotations
 
+import logging
 import shlex
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, TypeVar
 
 from nodeagent import paths
-from nodeagent.errors import Exit, HostError
+from nodeagent.errors import Exit, HostError, WrongMachine
 from nodeagent.machine import json_text
 from nodeagent.machine.sanitize_output import one_line, one_line_each
 from nodeagent.machine.ssh_login import RemoteResult
@@ -29,6 +30,7 @@ COMMAND_NOT_FOUND = 127  # the shell's exit code
 _ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
 
 T = TypeVar("T")
+log = logging.getLogger(__name__)
 
 
 class VerbFailed(HostError):
@@ -52,7 +54,7 @@ class NoMachineAnswers(HostError):
         super().__init__("ask", "the cluster", f"no {kind} gives an answer")
         self.lines = [describe_error(machine, error) for machine, error in errors.items()]
         for error in errors.values():
-            if isinstance(error, VerbFailed):
+            if isinstance(error, (VerbFailed, WrongMachine)):
                 self.exit_code = error.exit_code
                 break
 
@@ -115,6 +117,8 @@ def run_verb(cluster: RemoteCluster, machine: Target, *words: str) -> str:
 
 def may_have_begun(machine: Target, verb: str, error: HostError) -> HostError:
     """Return the error for a command whose connection has failed, and that is not repeated."""
+    if isinstance(error, WrongMachine):  # it was not sent
+        return error
     hints = [error.hint] if error.hint else []
     hints.append("if it has begun there, it may go on; it was sent to no other machine")
     return HostError(f"run {verb} on", machine.name, error.cause, "; ".join(hints))
@@ -163,10 +167,20 @@ def first_answer(ask: Callable[[Target], T], machines: Sequence[Target]) -> tupl
         for future in finished:
             machine = pending.pop(future)
             try:
-                return machine, future.result()
+                answer = future.result()
             except HostError as error:
                 errors[machine] = error
+                continue
+            _warn_of_wrong_machines(errors.values())
+            return machine, answer
     raise NoMachineAnswers({machine: errors[machine] for machine in machines})
+
+
+def _warn_of_wrong_machines(errors: Iterable[HostError]) -> None:
+    """Name the wrong lines in the list, which the answer of another machine would hide."""
+    for error in errors:
+        if isinstance(error, WrongMachine):
+            log.warning("%s", error)
 
 
 def _ask_in_background(ask: Callable[[Target], T], machine: Target) -> Future[T]:

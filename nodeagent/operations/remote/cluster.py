@@ -10,6 +10,7 @@ from typing import TypeVar
 from nodeagent.errors import HostError, UsageError
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.operations.provision.checked_shell import CheckedShell
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.ssh_installer import MAX_PARALLEL, SshInstaller
@@ -23,9 +24,14 @@ class RemoteCluster:
 
     directory: ClusterDirectory
     machines: tuple[Target, ...]  # as in its list
-    shell: RemoteShell
+    client: RemoteShell  # only for `shell`, which checks whom it reaches
     clock: Clock
     say: Callable[[str], None]
+    say_aside: Callable[[str], None] | None = None  # where `say` would mix with JSON or a log
+
+    @cached_property
+    def shell(self) -> CheckedShell:
+        return CheckedShell(self.client, self.directory, self.say_aside or self.say)
 
     @cached_property
     def installer(self) -> SshInstaller:

@@ -8,13 +8,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent import paths
-from nodeagent.errors import HostError, RefusedError
+from nodeagent.errors import HostError, RefusedError, WrongMachine
 from nodeagent.features.ports import firewall
 from nodeagent.machine import json_text, records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.operations.provision import cloud_config
-from nodeagent.operations.provision.machine_facts import top_level_value
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.ssh_installer import COMMAND_TIMEOUT_S, NodeStatus
 from nodeagent.operations.remote.cluster import RemoteCluster
@@ -111,10 +110,6 @@ class NodeState:
     lacks_nft: bool = False
 
     @property
-    def cluster(self) -> str:
-        return top_level_value(self.spec, "cluster")
-
-    @property
     def is_push_unfinished(self) -> bool:
         return bool(self.old_spec)
 
@@ -187,6 +182,8 @@ def read_required_states(
     states = {}
     errors = {}
     for machine, answer in read_states(cluster, machines).items():
+        if isinstance(answer, WrongMachine):
+            raise answer
         if isinstance(answer, HostError):
             errors[machine.name] = answer
         else:
@@ -196,18 +193,6 @@ def read_required_states(
         options = " ".join(f"--without {name}" for name in errors)
         raise RefusedError(f"{causes}; correct that, or add {options}")
     return states
-
-
-def check_membership(cluster: RemoteCluster, states: Mapping[Target, NodeState]) -> None:
-    """Raise RefusedError if a listed machine is a node of another cluster than the directory's."""
-    name = cluster.directory.cluster_name()
-    for machine, state in states.items():
-        if state.cluster not in ("", name):
-            raise RefusedError(
-                f"{machine.name} is a node of cluster {state.cluster}, not of {name}: correct "
-                f"{cluster.directory.machines_file}, or `cluster` in "
-                f"{cluster.directory.cluster_yaml().path}"
-            )
 
 
 def read_services(cluster: RemoteCluster, server: Target) -> Mapping[str, ServiceTasks]:

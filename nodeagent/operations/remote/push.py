@@ -92,7 +92,7 @@ class Pusher:
         states = {
             machine: state
             for machine, state in answers.items()
-            if isinstance(state, NodeState) and state.cluster == directory.cluster_name()
+            if isinstance(state, NodeState) and state.spec
         }
         desired = push_plan.desired_specs(
             directory, self.read_cluster_yaml(states), self.cluster.machines
@@ -145,7 +145,6 @@ class Pusher:
 
     def _keep_nodes(self, states: Mapping[Target, NodeState]) -> dict[Target, NodeState]:
         """Return the states of the machines that are nodes, and name the others."""
-        node_state.check_membership(self.cluster, states)
         nodes = {}
         for machine, state in states.items():
             if state.is_installed and state.spec:

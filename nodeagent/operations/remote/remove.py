@@ -6,7 +6,7 @@ interruption, and the directory's list is changed last, so this does too.
 
 from __future__ import annotations
 
-from nodeagent.errors import HostError, RefusedError
+from nodeagent.errors import HostError, RefusedError, WrongMachine
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.operations.provision import renew_directory
 from nodeagent.operations.provision.machine_list import Target
@@ -26,10 +26,12 @@ def remove_machine(pusher: Pusher, name: str, *, is_destroyed: bool, is_plan: bo
     machine = cluster.machine(name)
     answers = node_state.read_states(cluster, cluster.machines)
     states = {each: state for each, state in answers.items() if isinstance(state, NodeState)}
+    for each, answer in answers.items():
+        if isinstance(answer, WrongMachine) and not (is_destroyed and each == machine):
+            raise answer
     _check_removal(cluster, machine, answers[machine], is_destroyed=is_destroyed)
     if is_destroyed:
         states.pop(machine, None)
-    node_state.check_membership(cluster, states)
     remaining = [each for each in cluster.machines if each != machine]
     servers = [each for each in remaining if each.role == "server"]
     if is_destroyed:
@@ -53,7 +55,7 @@ def remove_machine(pusher: Pusher, name: str, *, is_destroyed: bool, is_plan: bo
         is_member = not is_destroyed and states[machine].status.is_running
         pusher.push_servers(left_out=() if is_member else (machine,))
     if not is_destroyed:
-        leave_and_reset(cluster, machine)
+        leave_and_reset(cluster, machine, pusher.pki)
     if machine.role == "server":
         server = next(server for server in servers if server in states)
         renew_directory.renew_user_data(cluster.directory, cluster.installer, server, pusher.pki)
@@ -73,5 +75,5 @@ def _check_removal(
         if not is_destroyed:
             cause = one_line(str(answer))
             raise RefusedError(f"{cause}; if {machine.name} is gone for good, add --destroyed")
-    elif is_destroyed and answer.cluster == directory.cluster_name():
+    elif is_destroyed and answer.spec:
         raise RefusedError(f"{machine.name} answers, and is a node: leave out --destroyed")

@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from nodeagent import paths
 from nodeagent.errors import Exit, HostError, RefusedError
 from nodeagent.machine.protocols import Pki
-from nodeagent.operations.provision import renew_directory
+from nodeagent.operations.provision import cluster_key
 from nodeagent.operations.provision.machine_list import Target
-from nodeagent.operations.provision.ssh_installer import COMMAND_TIMEOUT_S, failure_cause
+from nodeagent.operations.provision.ssh_installer import failure_cause
 from nodeagent.operations.remote import node_state
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import NodeState
@@ -29,7 +29,14 @@ RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
 """
 
 
-def leave_and_reset(cluster: RemoteCluster, machine: Target) -> None:
+def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
+    """Raise RefusedError unless the directory has, or now gets, the keys of these machines."""
+    for notice in cluster_key.save_before_reset(cluster.directory, cluster.shell, machines, pki):
+        cluster.say(notice)
+
+
+def leave_and_reset(cluster: RemoteCluster, machine: Target, pki: Pki) -> None:
+    save_keys(cluster, [machine], pki)
     cluster.say(f"{machine.name}: leave the cluster")
     _run(cluster, machine, LEAVE_SCRIPT)
     cluster.say(f"{machine.name}: remove nodeagent")
@@ -85,16 +92,12 @@ def uninstall(
         if state.is_paused:
             resume = machine.login.command_line("nodeagent resume")
             raise RefusedError(f"{machine.name} is paused: run {resume}")
-    for machine in states:
-        if machine.role == "server":
-            script = f"[ ! -e {paths.SECRETS} ] || cat {paths.SECRETS}"
-            keys = cluster.shell.run(machine.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
-            renew_directory.renew_keys(cluster.directory, keys, pki)
+    save_keys(cluster, list(states), pki)
     adopted = [machine for machine, state in states.items() if state.adoption_json]
     if adopted:
         joined_later = [machine for machine in states if machine not in adopted]
         for machine in sorted(joined_later, key=lambda machine: machine.role == "server"):
-            leave_and_reset(cluster, machine)
+            leave_and_reset(cluster, machine, pki)
         undo_adoption(adopted)
         return
     # All agents stop first, or the last ones would try to repair the cluster.

@@ -46,7 +46,8 @@ def test_bootstrap_from_an_inventory(owner: Owner) -> None:
     assert listed.split()[-4:-2] == ["alder", "birch"]
     in_git = owner.laptop.must("cd demo && git init -q && git add . && git ls-files")
     assert in_git.split()[:-2] == [
-        *(".gitignore", "cluster.yaml", "known_hosts", "machines.txt", "nodes/birch.yaml")
+        *(".gitignore", "cluster.yaml", "fingerprints", "known_hosts", "machines.txt"),
+        "nodes/birch.yaml",
     ]
     assert "There is nothing to change" in owner.laptop.must(PUSH)
 

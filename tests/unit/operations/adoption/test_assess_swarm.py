@@ -23,7 +23,7 @@ FOUND = inspect_machine.SwarmMachineFacts(
     addresses={"10.0.0.1": "10.0.0.0/24"},
     ports=frozenset({22, 2377}),
     has_ufw=False,
-    cluster="",
+    is_node=False,
     is_half_installed=False,
     is_adopted=False,
     engine="26.1.5",
@@ -51,7 +51,6 @@ def survey(left_out: SwarmNode | None = None, **changes: Any) -> SwarmSurvey:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"cluster": "other"}, "alder is a node of cluster other"),
         ({"name": "my_host"}, "cannot name a node"),
         ({"python": (3, 8)}, "Python 3.8"),
         ({"engine": "19.03.15"}, "needs 20.10 or newer"),
@@ -62,9 +61,9 @@ def survey(left_out: SwarmNode | None = None, **changes: Any) -> SwarmSurvey:
     ],
 )
 def test_what_keeps_a_swarm_from_being_adopted(changes: dict[str, Any], expected: str) -> None:
-    survey().check("demo")
+    survey().check()
     with pytest.raises(RefusedError, match=expected):
-        survey(**changes).check("demo")
+        survey(**changes).check()
 
 
 @pytest.mark.parametrize(
@@ -81,7 +80,7 @@ def test_consul_gets_ports_that_are_free(
 def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known() -> None:
     gone = replace(ENTRY, id="2", name="birch\x1b[2J", state="down", is_reachable=False)
     found = survey(gone, daemon_json='{"log-driver": "journald"}')
-    found.check("demo")
+    found.check()
     said = list(found.describe(found.cluster("demo")))
     assert "  alder: dns" in said
     assert said[-1].endswith("If it is gone for good: docker node demote 2")

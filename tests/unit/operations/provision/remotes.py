@@ -16,9 +16,10 @@ from nodeagent.errors import HostKeyMismatch, LoginError
 from nodeagent.features.backups.restore_source import RestoreSource
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh_login import RemoteResult
-from nodeagent.operations.provision import cloud_config, machine_list, ssh_installer
+from nodeagent.operations.provision import cloud_config, fingerprints, machine_list, ssh_installer
 from nodeagent.operations.provision.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
+from nodeagent.operations.provision.machine_identity import IDENTITY_SCRIPT
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
@@ -39,6 +40,10 @@ class Remote:
     has_another_key: bool = False
     installed: dict[str, str] = field(default_factory=dict)
     waits_for: list[str] = field(default_factory=list)  # its messages before it is ready
+
+    @property
+    def secrets(self) -> str:
+        return self.installed.get(f"{cloud_config.STAGING_DIRECTORY}/secrets.json", "")
 
     def edit_spec(self, **keys: object) -> None:
         self.about["spec"] = yaml.safe_dump(spec_of(self) | keys)
@@ -70,6 +75,8 @@ class FakeShell:
             remote.refuses -= 1
             raise LoginError("log in to", machine, remote.login_error)
         remote.key = f"ED25519 of {machine}"
+        if stdin == IDENTITY_SCRIPT.encode():
+            return _identity(_droplet(machine) | remote.about, remote.secrets)
         word = command.split()[0]
         self.commands.append((machine, word))
         if word == "python3":
@@ -92,8 +99,10 @@ class FakeShell:
     def call(
         self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
+        output = self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
+        if stdin == IDENTITY_SCRIPT.encode():
+            return RemoteResult(0, output, "")
         assert command == ssh_installer.STATUS_SCRIPT
-        self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
         waits = self.remotes[machine].waits_for
         state, message = ("waiting", waits.pop(0)) if waits else ("ready", "ready")
         status = {"state": state, "sentence": message, "is_running": True}
@@ -124,6 +133,17 @@ def _droplet(machine: str) -> dict[str, object]:
         **{"processor": "x86_64", "python": [3, 12], "linux": ["6", "1"], "can_have_nft": True},
         **{"baked": "", "spec": ""},
     }
+
+
+def _identity(facts: dict[str, Any], secrets: str) -> str:
+    return json.dumps(
+        {
+            "hostname": str(facts["hostname"]),
+            "addresses": [str(each[1]).partition("/")[0] for each in facts["interfaces"]],
+            "spec": str(facts["spec"] or ""),
+            "fingerprints": sorted(fingerprints.of_secrets(secrets)),
+        }
+    )
 
 
 def _user_data(server: Remote, role: Role) -> str:

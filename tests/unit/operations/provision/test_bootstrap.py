@@ -39,7 +39,7 @@ def test_machines_become_a_cluster() -> None:
     lab.shell.remotes["203.0.113.2"].waits_for = ["waiting at quorum"] * 2
     lab.run()
     assert lab.files.names(Path("demo")) == (
-        *(".gitignore", "cluster.yaml", "machines.txt"),
+        *(".gitignore", "cluster.yaml", "fingerprints", "machines.txt"),
         *("secrets.json", "server.yaml", "worker.yaml"),
     )
     assert lab.said.count("worker1: waiting at quorum") == 1

@@ -12,6 +12,7 @@ import pytest
 from nodeagent.errors import LoginError
 from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import machine_list
+from nodeagent.operations.provision.machine_identity import IDENTITY_SCRIPT
 from nodeagent.operations.provision.machine_list import Target
 from tests.unit.fakes import FakeClock
 
@@ -52,6 +53,7 @@ class Machines:
         self.off: set[str] = set()
         self.answers: dict[str, Answer] = {STATUS: cluster_status()}  # of all, by arguments
         self.own_answers: dict[tuple[str, str], Answer] = {}  # by name and arguments
+        self.hostnames: dict[str, str] = {}  # by the name, where another machine answers
         self.calls: list[tuple[str, str]] = []
         self.stdin = b""
 
@@ -63,6 +65,9 @@ class Machines:
         if name in self.off:
             cause = f"ssh: connect to host {machine} port 22: Connection timed out"
             raise LoginError("log in to", machine, cause)
+        if stdin == IDENTITY_SCRIPT.encode():
+            hostname = self.hostnames.get(name, name)
+            return printed({"hostname": hostname, "spec": "cluster: demo"})
         self.calls.append((name, command))
         self.stdin += stdin
         answer = self.own_answers.get((name, command)) or self.answers[command]
@@ -74,6 +79,9 @@ class Machines:
         result = self.call(machine, script, *arguments)
         output.write(result.output.encode())
         return result.exit_code
+
+    def known_host_key(self, machine: str) -> str:
+        return f"ED25519 of {machine}"
 
     def asked_for(self, command: str) -> list[str]:
         return [name for name, asked in self.calls if asked == command]

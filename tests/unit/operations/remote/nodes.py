@@ -16,10 +16,17 @@ import yaml
 
 from nodeagent import paths
 from nodeagent.errors import Exit, LoginError
+from nodeagent.machine import records
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh_login import RemoteResult
-from nodeagent.operations.provision import cloud_config, ssh_installer
+from nodeagent.operations.provision import (
+    cloud_config,
+    cluster_key,
+    machine_identity,
+    ssh_installer,
+)
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
+from nodeagent.operations.provision.machine_identity import MachineIdentity
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.remote import node_state, push_node, uninstall
 from nodeagent.operations.remote.cluster import RemoteCluster
@@ -69,6 +76,10 @@ class Node:
     unknown_key: str = "never"  # its release refuses a spec with this
     reported: dict[str, Any] = field(default_factory=dict)  # other fields of its NodeState
     restarts: list[str] = field(default_factory=list)  # of its Engine: who had drained it
+    hostname: str = ""
+    address: str = ""
+    joined_cluster: str = "demo"  # in identity.json
+    fingerprints: tuple[str, ...] = ()  # of its keys
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -88,6 +99,13 @@ class Node:
             | {"processor": "x86_64", "status_json": self.status}
             | {"version_line": f"nodeagent {version}", **self.reported}
         )
+
+    def identity(self) -> str:
+        record = json.dumps({"cluster": self.joined_cluster}) if self.spec else ""
+        identity = MachineIdentity(
+            self.hostname, (self.address,), self.spec, record, self.fingerprints
+        )
+        return records.dump(identity)
 
     def install(self, text: str, release: str) -> None:
         self.installed_digests += f"{spec_digest(text)}  -\n"
@@ -149,12 +167,13 @@ class Shell:
             return cloud_config.render(
                 node_spec, "server" if "server" in arguments else "worker", None
             )
-        if script.startswith("sha256sum") or str(paths.SECRETS) in script:
+        if script.startswith("sha256sum") or script == cluster_key.READ_SCRIPT:
             return ""
         is_running = not any(self.stops_tasks_with in each.spec for each in self.nodes.values())
         web = {"name": "web", "running": int(is_running), "desired": 1, "is_global": False}
         members = [{"name": name, "state": "ready"} for name in self.nodes]
         return {
+            machine_identity.IDENTITY_SCRIPT: node.identity(),
             node_state.INSPECT_SCRIPT: node.state(),
             node_state.SERVICES_SCRIPT: json.dumps({"services": {"id": web}}),
             node_state.CLUSTER_STATUS_SCRIPT: json.dumps({"nodes": members}),
@@ -168,7 +187,7 @@ class Shell:
         raise AssertionError((machine, script, arguments, output))
 
     def known_host_key(self, machine: str) -> str:
-        raise AssertionError(machine)
+        return f"ED25519 of {machine}"
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         raise AssertionError((machine, script, arguments))
@@ -222,7 +241,7 @@ class Laptop:
         for number, name in enumerate(names, 1):
             machine = Target(name, name, f"10.0.0.{number}", "server" if number == 1 else "worker")
             text = f"{CLUSTER_YAML}role: {machine.role}\n"
-            self.shell.nodes[name] = Node(spec=text, pushed_spec=text)
+            self.shell.nodes[name] = Node(text, text, hostname=name, address=machine.address)
             machines.append(machine)
         self.directory.write_machines(machines)
         self.write("")
