@@ -277,9 +277,10 @@ def _read_bundle(path: Path) -> Facts:
     """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
     from nodeagent.diagnose import bundle
     from nodeagent.machine.adapters import input_file
+    from nodeagent.spec import document
 
     try:
-        text = input_file.decode(input_file.read(path))
+        text = input_file.decode(document.read_bytes(path, document.REPORT))
         return bundle.read_facts(text)
     except (OSError, ValueError) as error:
         not_a_bundle = f"is not what diagnose --bundle writes ({error})"

@@ -15,13 +15,13 @@ def read_machine_list(file: Path) -> str:
     have its notes in any code page.
     """
     from nodeagent.machine.adapters import input_file
-    from nodeagent.operations.provision.list_formats.detect_format import MAX_LENGTH
+    from nodeagent.spec import document
 
     file_name = input_file.display_name(file)
     try:
-        data = input_file.read(file, MAX_LENGTH + 1)
+        data = document.read_bytes(file, document.MACHINE_LIST)
     except OSError as error:
         raise UsageError(f"{file_name} cannot be read: {error.strerror}") from error
-    if len(data) > MAX_LENGTH:
-        raise UsageError(f"{file_name} has over {MAX_LENGTH} bytes: is this the right file?")
+    except document.LimitError as error:
+        raise UsageError(f"{file_name} has {error.excess}: {error.fix}") from None
     return data.decode(json.detect_encoding(data), "replace")

@@ -29,18 +29,18 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from nodeagent import paths
 from nodeagent.errors import HostError, Problem, Secret, SpecError
-from nodeagent.machine import json_text, records
+from nodeagent.machine import records
 from nodeagent.machine.adapters.input_file import (
     STANDARD_INPUT,
     decode,
     display_name,
     is_zero_filled,
-    read,
 )
 from nodeagent.machine.certificate import Certificate
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Files, Pki
+from nodeagent.spec import document
 from nodeagent.spec.spec import Cluster, Role
 
 Purpose = Literal["gossip", "tokens", "ca"]
@@ -334,7 +334,10 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
     Raises SpecError if it is missing, accessible to other users, or invalid.
     """
     if file == STANDARD_INPUT:
-        text = read(file).decode("utf-8", "surrogateescape")
+        try:
+            text = document.read_bytes(file, document.JSON_FILE).decode("utf-8", "surrogateescape")
+        except document.LimitError as error:
+            raise error.in_file(display_name(file)) from None
         return parse(text, display_name(file), role, pki)
     if files.is_private(file):
         text = files.read(file) or ""
@@ -387,6 +390,8 @@ def parse(text: str, file: str, role: Role, pki: Pki) -> Secrets:
         path = invalid.path
         message = invalid.message
         hint = invalid.hint or hint
+    except document.LimitError as error:
+        message = f"has {error.excess}"
     except ValueError as error:
         message = f"holds {error}"
     problem = Problem(file, line, path, message, hint)
@@ -412,7 +417,7 @@ def _parse_object(text: str, role: Role) -> JsonObject:
             raise _InvalidSecrets("", "is empty")
         if is_zero_filled(data):
             raise _InvalidSecrets("", "holds only zero bytes, as a file may after a power cut")
-        content = json_text.parse(decode(data))
+        content = document.load_json(decode(data), document.JSON_FILE)
     except UnicodeError:
         raise _InvalidSecrets("", "is not text in UTF-8 or UTF-16") from None
     if not isinstance(content, dict):

@@ -22,10 +22,11 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from nodeagent import paths
-from nodeagent.machine import json_text, records
+from nodeagent.machine import records
 from nodeagent.machine.dockerd_invocation import major_minor
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import CommandWord
+from nodeagent.spec import document
 from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
 from nodeagent.spec.engine_options import LOG_OPTIONS
 from nodeagent.spec.spec import Engine, Log
@@ -192,7 +193,7 @@ def parse(text: str | None) -> Options:
     if not text.strip():
         return {}
     try:
-        options = json_text.parse(text, _object_without_duplicates)
+        options = document.load_json(text, document.JSON_FILE, _object_without_duplicates)
     except json.JSONDecodeError as error:
         raise ValueError(f"line {error.lineno}: {error.msg}") from None
     if not isinstance(options, dict):

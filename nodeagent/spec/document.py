@@ -1,33 +1,106 @@
-"""Reads the text of a spec, and explains errors in its file, its encoding and its YAML syntax.
+"""The one reader of users' files, which keeps each within limits of size, depth and values.
 
-People write specs by hand, or copy them from a web page or a word processor. This module finds the
-mistakes that result, and explains them in plain terms. PyYAML's own messages name the position
-where its parser gave up, which is often a line or two below the mistake.
+A file of a few hundred bytes can stand for gigabytes through YAML's aliases, and PyYAML needs
+minutes for a few megabytes. So nothing else loads YAML, and a parser of another format counts what
+it reads with a `ValueCounter`. docs/directory.md has the limits for users.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
-import unicodedata
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import yaml
 
 from nodeagent.errors import Problem, SpecError
+from nodeagent.machine import json_text
 from nodeagent.machine.adapters import input_file
+from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.spec import yaml_mistakes
 
-# DigitalOcean's limit for user-data, of which the spec is a part.
-MAX_BYTES = 64 * 1024
 
-# The message and the hint for a file that cannot be read.
+@frozen_dataclass
+class SizeLimit:
+    """How large a kind of file may be, and what to do about a larger one."""
+
+    max_bytes: int
+    fix: str = "check that this is the right file"
+
+
+# 64 KiB is DigitalOcean's limit for user-data, of which the spec is a part.
+SPEC = SizeLimit(64 * 1024, "a spec has a few hundred: is this the right file?")
+USER_DATA = SizeLimit(64 * 1024, "providers take no more: have the machine download large files")
+JSON_FILE = SizeLimit(1_000_000)  # secrets.json and daemon.json
+MACHINE_LIST = SizeLimit(4_000_000)  # hcloud's JSON has several thousand bytes for each machine
+REPORT = SizeLimit(input_file.MAX_BYTES)  # what `diagnose --bundle` and `changes --digest` write
+ANY_YAML = SizeLimit(1_000_000, "write it as JSON")  # also with its aliases written out
+
+MAX_LEVELS = json_text.MAX_LEVELS
+MAX_VALUES = 200_000  # keys, lists and mappings count, too
+MAX_YAML_VALUES = 50_000  # PyYAML needs two seconds for so many
+_MAX_NUMBER_LENGTH = 1000  # Python does not write an integer of more than 4,300 digits
+_INTEGER_TAG = "tag:yaml.org,2002:int"
+
+# The message and the hint for a spec that cannot be read.
 _UNREADABLE = {
     FileNotFoundError: ("there is no such file", "write one; nodeagent schema lists the keys"),
     IsADirectoryError: ("is a directory, not a file", ""),
     PermissionError: ("cannot be read", "use sudo"),
 }
-# A daemon.json that was pasted below its key, at the margin or in the key's own column.
-_UNINDENTED_BRACE = re.compile(r"^( *)options: *\r?\n\1?\{", re.MULTILINE)
+
+
+class SpecLimitError(SpecError):
+    """A `LimitError` with the name of its file."""
+
+
+class LimitError(ValueError):
+    """A file is past a limit. `excess` completes "it has", as in "more than 100 bytes"."""
+
+    def __init__(self, excess: str, fix: str = SizeLimit.fix) -> None:
+        super().__init__(f"{excess} ({fix})")
+        self.excess = excess
+        self.fix = fix
+
+    def in_file(self, file: str) -> SpecLimitError:
+        return SpecLimitError((Problem(file, None, "", f"has {self.excess}", self.fix),))
+
+
+@dataclass
+class ValueCounter:
+    """Counts the values of one file as they are read, so that reading stops at a limit."""
+
+    max_values: int = MAX_VALUES
+    max_length: int = MACHINE_LIST.max_bytes  # of all texts together
+    values: int = 0
+    length: int = 0
+
+    def add(self, text: str = "", level: int = 0) -> None:
+        """Count a value that is nested in `level` others; raises LimitError."""
+        self.values += 1
+        self.length += len(text)
+        if level > MAX_LEVELS:
+            raise LimitError(f"more than {MAX_LEVELS} levels of nesting")
+        if self.values > self.max_values:
+            raise LimitError(f"more than {self.max_values} values")
+        if self.length > self.max_length:
+            raise LimitError(f"more than {self.max_length} characters in its values")
+
+
+def check_size(content: str | bytes, limit: SizeLimit) -> None:
+    """Raise LimitError if it is too long. In a text, a character counts as one byte."""
+    if len(content) > limit.max_bytes:
+        raise LimitError(f"more than {limit.max_bytes} bytes", limit.fix)
+
+
+def read_bytes(path: Path, limit: SizeLimit) -> bytes:
+    """Return a file's content; `-` is standard input. Raises OSError and LimitError."""
+    data = input_file.read(path, limit.max_bytes + 1)
+    check_size(data, limit)
+    return data
 
 
 def read(path: Path) -> str:
@@ -35,27 +108,63 @@ def read(path: Path) -> str:
 
     Raises SpecError if the file cannot be read, is not text, or is too large to be a spec.
     """
-    hint = ""
+    name = input_file.display_name(path)
     try:
-        data = input_file.read(path, MAX_BYTES + 1)
-        if input_file.is_zero_filled(data):
-            message = "holds only zero bytes, as a file may after a power cut"
-            hint = "copy it again"
-        elif len(data) > MAX_BYTES:
-            message = f"is larger than {MAX_BYTES} bytes; a spec has a few hundred"
-        else:
+        data = read_bytes(path, SPEC)
+        if not input_file.is_zero_filled(data):
             return input_file.decode(data)
+        message = "holds only zero bytes, as a file may after a power cut"
+        hint = "copy it again"
+    except LimitError as error:
+        raise error.in_file(name) from None
     except OSError as error:
         any_other = (f"cannot be read: {error.strerror}", "")
         message, hint = _UNREADABLE.get(type(error), any_other)
     except UnicodeDecodeError as error:
         message = f"is not UTF-8 text (byte {error.start})"
         hint = "save it as UTF-8"
-    problem = Problem(input_file.display_name(path), None, "", message, hint)
-    raise SpecError((problem,))
+    raise SpecError((Problem(name, None, "", message, hint),))
 
 
-class Loader(yaml.SafeLoader):
+# -- JSON
+
+
+def load_json(text: str, limit: SizeLimit, pairs: json_text.PairsHook | None = None) -> Any:
+    """Return the value in a JSON file; raises LimitError, and ValueError as `json_text.parse`."""
+    check_size(text, limit)
+    content = json_text.parse(text, pairs)
+    counter = ValueCounter()
+    pending = [content]
+    while pending:
+        value = pending.pop()
+        counter.add()
+        if isinstance(value, dict):
+            pending += [*value, *value.values()]
+        elif isinstance(value, list):
+            pending += value
+    return content
+
+
+# -- YAML
+
+
+class StandardLoader(yaml.SafeLoader):
+    """YAML's safe loader, which cloud-init uses too. It stops reading at the limits."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self._counter = ValueCounter(MAX_YAML_VALUES)
+        self._level = 0
+
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
+        self._counter.add(level=self._level)
+        self._level += 1
+        node = super().compose_node(parent, index)
+        self._level -= 1
+        return node
+
+
+class Loader(StandardLoader):
     """YAML's safe loader with fewer surprises in unquoted values.
 
     A date stays a string. So does a number that begins with a zero, which YAML 1.1 reads as octal,
@@ -86,87 +195,82 @@ Loader.add_implicit_resolver(
 )
 
 
-def syntax_problems(
-    error: yaml.reader.ReaderError | yaml.MarkedYAMLError, text: str, file: str
-) -> list[Problem]:
-    """Return the problems that explain an error which the YAML parser raised for `text`."""
-    if isinstance(error, yaml.reader.ReaderError):
-        text_before = text[: error.position]
-        line = text_before.count("\n") + 1
-        character = repr(chr(error.character))
-        message = f"is not YAML: {character} is a character it does not allow"
-        return [Problem(file, line, "", message)]
+class LoaderWithoutAnchors(Loader):
+    """Refuses anchors and tags, which would make the line numbers in messages misleading."""
 
-    position = error.problem_mark or error.context_mark
-    brace = _UNINDENTED_BRACE.search(text)
-    if brace:
-        line = text.count("\n", 0, brace.end()) + 1
-        message = "is not YAML: this `{` is not indented below `options:`"
-        return [Problem(file, line, "", message, "move it up, to make `options: {`")]
-    typos = _typos_before(text, position.line) if position else []
-    if typos:
-        return [Problem(file, line, "", f"is not YAML: {typo}") for line, typo in typos]
-    parts = [part for part in (error.context, error.problem) if part]
-    explanation = ", ".join(parts)
-    message = f"is not YAML: {explanation}"
-    hint = ""
-    if "'\\t'" in explanation:
-        hint = "indent with spaces, not tabs"
-    elif "'`'" in explanation:
-        hint = "if it was copied from Markdown, remove the lines with ```"
-    line_or_none = position.line + 1 if position else None
-    return [Problem(file, line_or_none, "", message, hint)]
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
+        parser: Any = self
+        event = parser.peek_event()
+        for feature in ("anchor", "tag"):
+            name = getattr(event, feature, None)
+            if name and not isinstance(event, yaml.AliasEvent):
+                message = f"the {feature} {name} is not allowed in a spec"
+                raise SpecError((Problem("", event.start_mark.line + 1, "", message),))
+        return super().compose_node(parent, index)
 
 
-def _typos_before(text: str, error_line: int) -> list[tuple[int, str]]:
-    """Return the typos that misled the parser, each with its line number (counted from 1).
+def compose(
+    text: str, file: str = "", limit: SizeLimit = SPEC, loader: type[StandardLoader] = Loader
+) -> yaml.Node | None:
+    """Return the nodes of a YAML text, which have line numbers; None if it is empty.
 
-    After `key:value` without a space the parser reads on, and fails at the colon of the next key,
-    on line `error_line` (counted from 0). The lines that misled it come directly before that one.
+    The tree is within the limits with its aliases written out, so it is safe to walk. Raises
+    SpecError, which calls the text `file`.
     """
-    lines = text.splitlines()[: error_line + 1]
-    without_comments = [re.sub(r"(^|[ \t])#.*", "", line) for line in lines]
-    typos: list[tuple[int, str]] = []
-    for number in range(len(lines), 0, -1):
-        line = without_comments[number - 1]
-        typo = describe_typo(line)
-        if typo:
-            typos.insert(0, (number, typo))
-        elif line.strip() and number <= error_line:
-            break
-    return typos
+    with _as_spec_error(text, file, "an invalid escape after a backslash"):
+        check_size(text, limit)
+        check_size(text, ANY_YAML)
+        tree: yaml.Node | None = yaml.compose(text, loader)
+        if tree is not None:
+            _check_written_out(tree)
+    return tree
 
 
-def describe_typo(text: str) -> str:
-    """Describe a mistyped colon and space in a line or a key; "" if there is none."""
-    wrong_character = describe_lookalike(text)
-    if wrong_character:
-        return wrong_character
-    # `://` belongs to a URL, and `::` to an IPv6 address.
-    key = re.match(r"\s*([\w-]+):[^\s/:]", text)
-    if key is None:
-        return ""
-    return f"a space is missing behind `{key[1]}:`"
+def load(
+    text: str, file: str = "", limit: SizeLimit = SPEC, loader: type[StandardLoader] = Loader
+) -> Any:
+    """Return the value in a YAML text; None if it is empty. Raises SpecError as `compose` does."""
+    tree = compose(text, file, limit, loader)
+    return None if tree is None else construct(tree, file)
 
 
-def describe_lookalike(text: str) -> str:
-    """Describe the first character that only resembles YAML syntax; "" if there is none.
+def construct(node: yaml.Node, file: str = "") -> Any:
+    """Return the value of a node that `compose` has made; raises SpecError."""
+    with _as_spec_error("", file, "a date that does not exist"):
+        return yaml.constructor.SafeConstructor().construct_document(node)
 
-    https://www.unicode.org/reports/tr44/#General_Category_Values has the categories.
-    """
-    for character in text:
-        if character.isascii():
-            continue
-        unicode_name = unicodedata.name(character, "").lower()
-        name = f"U+{ord(character):04X} {unicode_name}".strip()
-        category = unicodedata.category(character)
-        if category == "Cf":  # such as a zero-width space, which comes along from web pages
-            return f"{name} is invisible: take it out"
-        # Word processors put in dashes (Pd) and quotation marks (Pi, Pf) by themselves.
-        typographic = {"Pd": "-", "Pi": '"', "Pf": '"'}
-        plain = typographic.get(category) or unicodedata.normalize("NFKC", character)
-        if plain == " ":
-            return f"{name} is not a space: type a plain one"
-        if plain in set(":,#[]{}\"'-"):
-            return f"{name} is not `{plain}`: type a plain one"
-    return ""
+
+def _check_written_out(tree: yaml.Node) -> None:
+    """Raise LimitError unless a tree is within the limits when each alias counts as its value."""
+    counter = ValueCounter(MAX_YAML_VALUES, ANY_YAML.max_bytes)
+    pending = [(tree, 0)]
+    while pending:
+        node, level = pending.pop()
+        text = node.value if isinstance(node, yaml.ScalarNode) else ""
+        if node.tag == _INTEGER_TAG and len(text) > _MAX_NUMBER_LENGTH:
+            raise LimitError(f"a number of over {_MAX_NUMBER_LENGTH} digits", "put it in quotes")
+        try:
+            counter.add(text, level)
+        except LimitError as error:
+            excess = f"{error.excess} with its aliases written out"
+            raise LimitError(excess, "use fewer aliases") from None
+        if isinstance(node, yaml.MappingNode):
+            pending += [(child, level + 1) for pair in node.value for child in pair]
+        elif isinstance(node, yaml.SequenceNode):
+            pending += [(child, level + 1) for child in node.value]
+
+
+@contextlib.contextmanager
+def _as_spec_error(text: str, file: str, example: str) -> Iterator[None]:
+    """Raise any failure to read `text` as SpecError; `example` is a value that can cause one."""
+    try:
+        yield
+    except LimitError as error:
+        raise error.in_file(file) from None
+    except SpecError as error:
+        raise SpecError(tuple(each._replace(file=file) for each in error.problems)) from None
+    except (yaml.reader.ReaderError, yaml.MarkedYAMLError) as error:
+        raise SpecError(tuple(yaml_mistakes.syntax_problems(error, text, file))) from None
+    except (ValueError, OverflowError, LookupError, AttributeError, TypeError):  # from PyYAML
+        message = f"has a value that YAML cannot read, such as {example}"
+        raise SpecError((Problem(file, None, "", message, "put it in single quotes"),)) from None

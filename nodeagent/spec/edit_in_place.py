@@ -22,7 +22,7 @@ from nodeagent.spec.spec import Cluster
 def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
     """Return a text that reads as `desired`, made by setting or removing only these keys in it."""
     values = settings.flatten(desired)
-    with contextlib.suppress(yaml.YAMLError, SpecError):
+    with contextlib.suppress(SpecError):
         edited = text if text.endswith("\n") or not text else f"{text}\n"
         for key in sorted(keys, key=lambda key: key not in values):  # so that no section is emptied
             edited = _set_key(edited, key, values)
@@ -33,7 +33,7 @@ def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
 
 def lines_by_key(text: str) -> dict[Key, int]:
     """Return the line of every key in a valid YAML text, also of those that name sections."""
-    return dict(_keys_below(yaml.compose(text, document.Loader), ()))
+    return dict(_keys_below(document.compose(text), ()))
 
 
 def _keys_below(node: yaml.Node | None, path: Key) -> Iterator[tuple[Key, int]]:
@@ -46,7 +46,7 @@ def _keys_below(node: yaml.Node | None, path: Key) -> Iterator[tuple[Key, int]]:
 
 def overlay(text: str, overrides: str) -> str:
     """Return a valid spec's text with the settings of another, partial one; comments are lost."""
-    merged = _overlay(yaml.compose(text, document.Loader), yaml.compose(overrides, document.Loader))
+    merged = _overlay(document.compose(text), document.compose(overrides))
     return str(yaml.serialize(merged))
 
 
@@ -65,7 +65,7 @@ def _overlay(node: Any, overrides: Any, depth: int = 0) -> Any:
 
 def _set_key(text: str, key: Key, values: settings.Settings) -> str:
     """Rewrite the innermost entry on the way to `key` that stands on lines of its own."""
-    section = yaml.compose(text, document.Loader)
+    section = document.compose(text)
     if section is None:  # it is empty, or has only comments
         return text + _entry_text(key[:1], values, indent=0)
     if not _is_block_mapping(section):

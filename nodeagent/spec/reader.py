@@ -17,7 +17,7 @@ from typing import Any
 import yaml
 
 from nodeagent.errors import Problem
-from nodeagent.spec import document, engine_options, value_types, yaml_nodes
+from nodeagent.spec import document, engine_options, value_types, yaml_mistakes, yaml_nodes
 
 KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc
 
@@ -39,10 +39,8 @@ class Reader:
         self.problems.append(problem)
 
     def read(self, text: str, cls: type) -> Any:
-        """Return the text as a `cls`, or None if it has problems. PyYAML's errors are passed on."""
-        tree = yaml.compose(text, document.Loader)
-        if self._has_anchor_or_tag(text):
-            return None
+        """Return the text as a `cls`, or None if it has problems; raises SpecError for no YAML."""
+        tree = document.compose(text, self.file, loader=document.LoaderWithoutAnchors)
         if isinstance(tree, yaml.MappingNode):
             return self._read_mapping(cls, tree, "")
         self._report_missing_mapping(tree)
@@ -52,24 +50,11 @@ class Reader:
         """Report a text that is empty, or holds something other than a mapping."""
         content = "is empty"
         if tree is not None:
-            content = f"holds {value_types.format_value(_python_value(tree))}"
+            content = f"holds {value_types.format_value(document.construct(tree, self.file))}"
         hint = ""
         if isinstance(tree, yaml.ScalarNode):
-            hint = document.describe_typo(tree.value)
+            hint = yaml_mistakes.describe_typo(tree.value)
         self.add_problem("", f"{content}; a mapping of keys to values is needed", hint)
-
-    def _has_anchor_or_tag(self, text: str) -> bool:
-        """Report the first anchor or tag, if any: they would make line numbers misleading."""
-        events: Any = yaml.parse(text, document.Loader)
-        for event in events:
-            for feature in ("anchor", "tag"):
-                name = getattr(event, feature, None)
-                if name:
-                    message = f"the {feature} {name} is not allowed in a spec"
-                    line = event.start_mark.line + 1
-                    self.add_problem("", message, line=line)
-                    return True
-        return False
 
     def _read_mapping(self, cls: type, node: yaml.MappingNode, path: str) -> Any:
         """Return a `cls`, or None if there was any problem so far.
@@ -79,7 +64,7 @@ class Reader:
         fields = {field.name: field for field in dataclasses.fields(cls)}
         values: dict[str, Any] = {}
         for key_node, value_node in node.value:
-            written_key = _python_value(key_node)
+            written_key = document.construct(key_node, self.file)
             key = _display_name(written_key)
             key_path = path + key
             line = key_node.start_mark.line + 1
@@ -114,7 +99,7 @@ class Reader:
         if kind is value_types.OPTIONS and isinstance(node, yaml.MappingNode):
             return self._read_engine_options(node, path)
 
-        value = _python_value(node)
+        value = document.construct(node, self.file)
         may_be_empty = kind is value_types.SECTION or field.default is None
         if value is None and may_be_empty:
             return field.default  # `consul:` with everything below it commented out
@@ -136,7 +121,7 @@ class Reader:
         for repeated in yaml_nodes.repeated_keys(node):
             hint = f"first on line {repeated.first_line}; keep one"
             self.add_problem(f"{path}.{repeated.name}", "given twice", hint, repeated.line)
-        options = engine_options.normalize(_python_value(node))
+        options = engine_options.normalize(document.construct(node, self.file))
         for key_node, _ in node.value:
             self.lines[f"{path}.{key_node.value}"] = key_node.start_mark.line + 1
         for key, value in options.items():
@@ -155,8 +140,8 @@ def _typo_hint(value: Any, kind: value_types.ValueType) -> str:
     if not isinstance(value, str):
         return ""
     if kind is value_types.SECTION:
-        return document.describe_typo(value)
-    return document.describe_lookalike(value)
+        return yaml_mistakes.describe_typo(value)
+    return yaml_mistakes.describe_lookalike(value)
 
 
 def _display_name(key: Any) -> str:
@@ -170,14 +155,8 @@ def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:
     """Return a hint for a key that its section does not have."""
     if name == "role":
         return "a cluster file has none: user-data --role says it"
-    typo = document.describe_typo(str(key))
+    typo = yaml_mistakes.describe_typo(str(key))
     if typo:
         return typo
     known_keys = ", ".join(known)
     return value_types.did_you_mean(name, known) or f"known: {known_keys}"
-
-
-def _python_value(node: yaml.Node) -> Any:
-    """Return the Python value of a YAML node."""
-    constructor = yaml.constructor.SafeConstructor()
-    return constructor.construct_document(node)

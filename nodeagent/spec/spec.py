@@ -21,8 +21,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NewType, TypeVar
 
-import yaml
-
 from nodeagent.errors import SpecError
 from nodeagent.machine.adapters import input_file
 from nodeagent.machine.consul_responses import majority
@@ -487,11 +485,8 @@ def parse_with(reader: Reader, text: str, as_: type[T], default_image: str) -> T
         _check_log_options(reader)
         if result is not None:
             _cross_check(result, reader.add_problem)
-    except RecursionError:
-        reader.problems.clear()
-        reader.add_problem("", "is nested too deeply; a spec has three levels")
-    except (yaml.reader.ReaderError, yaml.MarkedYAMLError) as error:
-        reader.problems += document.syntax_problems(error, text, reader.file)
+    except SpecError as error:
+        reader.problems += error.problems
     if reader.problems:
         raise SpecError(tuple(reader.problems))
     if as_ is Cluster and "consul.image" not in reader.lines:

@@ -17,7 +17,7 @@ from typing import Any, TypedDict
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource, since_boot_s
 from nodeagent.errors import HostError
-from nodeagent.machine import dockerd_invocation, json_text
+from nodeagent.machine import dockerd_invocation
 from nodeagent.machine.adapters import systemd
 from nodeagent.machine.adapters.dockerd import Dockerd
 from nodeagent.machine.dockerd_invocation import VALIDATE_SINCE, major_minor
@@ -25,7 +25,7 @@ from nodeagent.machine.model import CommandWord, JsonObject
 from nodeagent.machine.probe_protocol import PROBE_LABEL
 from nodeagent.machine.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.short_text import shorten
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json_merge, document
 from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT, Options
 from nodeagent.steps.swarm.mode import SWARM_STATE
 
@@ -113,7 +113,8 @@ def parse_daemon_json(text: str) -> OptionsFile:
         return dict(pairs)
 
     try:
-        file["options"] = mask_secrets(json_text.parse(without_bom, record_duplicates))
+        options = document.load_json(without_bom, document.JSON_FILE, record_duplicates)
+        file["options"] = mask_secrets(options)
     except json.JSONDecodeError as error:
         file["problem"] = _syntax_error(without_bom, error)
     except ValueError as error:

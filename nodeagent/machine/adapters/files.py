@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import io
 import os
 import shutil
 import stat
@@ -26,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.errors import HostError
+from nodeagent.machine.adapters.input_file import MAX_BYTES
 
 if TYPE_CHECKING:  # the verb `status` imports this module, and has to start quickly
     from nodeagent.machine.model import FileStatus
@@ -45,9 +47,15 @@ class LocalFiles:
             try:
                 # Read as bytes: text mode would turn CR LF into LF, and so change the saved copy of
                 # an owner's file.
-                return path.read_bytes().decode("utf-8", "surrogateescape")
+                with path.open("rb") as file:
+                    data = file.read(io.DEFAULT_BUFFER_SIZE)  # most need no larger buffer
+                    data += file.read(MAX_BYTES) if file.peek(1) else b""
             except FileNotFoundError:
                 return None
+        if len(data) > MAX_BYTES:
+            hint = "check that this is the right file"
+            raise HostError("read", path, f"it has more than {MAX_BYTES} bytes", hint)
+        return data.decode("utf-8", "surrogateescape")
 
     def exists(self, path: Path) -> bool:
         with _as_host_error("inspect", path):

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 STANDARD_INPUT = Path("-")
+MAX_BYTES = 64 << 20  # of any file that is read whole; spec/document.py has lower limits
 
 
 def display_name(file: Path) -> str:
@@ -17,8 +18,8 @@ def display_name(file: Path) -> str:
     return "standard input" if file == STANDARD_INPUT else str(file)
 
 
-def read(file: Path, limit_bytes: int = -1) -> bytes:
-    """Return the file's content, up to `limit_bytes` unless that is negative; raises OSError."""
+def read(file: Path, limit_bytes: int) -> bytes:
+    """Return the file's content, up to `limit_bytes`; raises OSError."""
     if file == STANDARD_INPUT:
         return sys.stdin.buffer.read(limit_bytes)
     with file.open("rb") as opened:

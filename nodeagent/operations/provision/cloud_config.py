@@ -15,6 +15,7 @@ import json
 from collections.abc import Sequence
 from importlib import resources
 from pathlib import PurePosixPath
+from typing import Any
 
 import yaml
 
@@ -22,12 +23,12 @@ from nodeagent import paths
 from nodeagent.errors import Secret, UsageError
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec import cluster_secrets, spec, yaml_nodes
+from nodeagent.spec import cluster_secrets, document, spec, yaml_nodes
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
-MAX_BYTES = 64 * 1024
+MAX_BYTES = document.USER_DATA.max_bytes
 STAGING_DIRECTORY = PurePosixPath("/opt/nodeagent/user-data")  # where new machines have the files
 ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
 GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
@@ -145,7 +146,7 @@ def staged_files(
 def with_setting(files: Sequence[StagedFile], key: str, value: object) -> tuple[StagedFile, ...]:
     """Return a new machine's files with this value in its spec, which is the first of them."""
     node_yaml, *others = files
-    node = {**yaml.safe_load(node_yaml.text), key: value}
+    node = {**document.load(node_yaml.text), key: value}
     return (dataclasses.replace(node_yaml, text=yaml.safe_dump(node, sort_keys=False)), *others)
 
 
@@ -210,13 +211,13 @@ def _spec_for_role(cluster: Cluster, role: Role) -> Spec:
 def parse_files(user_data: str) -> tuple[StagedFile, ...]:
     """Return the files of `staged_files` in our user-data, also if the owner's was merged in.
 
-    Raises yaml.YAMLError, LookupError, TypeError or ValueError for any other text.
+    Raises SpecError, LookupError, TypeError or ValueError for any other text.
     """
-    document = yaml.safe_load(user_data)
-    if isinstance(document, list):  # a #cloud-config-archive, whose last part is ours
-        document = yaml.safe_load(str(document[-1]["content"]))
+    config = load_yaml(user_data)
+    if isinstance(config, list):  # a #cloud-config-archive, whose last part is ours
+        config = load_yaml(str(config[-1]["content"]))
     files = []
-    for entry in document["write_files"]:
+    for entry in config["write_files"]:
         if is_staged_path(entry["path"]):
             mode = int(entry["permissions"], 8)
             files.append(StagedFile(entry["path"], mode, entry["content"]))
@@ -231,9 +232,14 @@ def is_staged_path(path: str) -> bool:
     return file.is_relative_to(STAGING_DIRECTORY) or str(file) == str(paths.CLOUD_INIT_SCRIPT)
 
 
-def dump_yaml(document: object) -> str:
+def load_yaml(user_data: str) -> Any:
+    """Return the value in user-data as cloud-init reads it; raises SpecError."""
+    return document.load(user_data, "the user-data", document.ANY_YAML, document.StandardLoader)
+
+
+def dump_yaml(config: object) -> str:
     """Return the YAML of user-data, without its header."""
-    return yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
+    return yaml.dump(config, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
 
 
 class _Dumper(yaml.SafeDumper):

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import get_args
 
-import yaml
-
 from nodeagent.errors import HostError, RefusedError, SpecError
 from nodeagent.machine.protocols import Clock, Files, Pki
 from nodeagent.operations.provision import cloud_config
@@ -84,7 +82,7 @@ def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
             for file in cloud_config.parse_files(files.read(path) or ""):
                 if file.path == str(cloud_config.STAGING_DIRECTORY / "node.yaml"):
                     yield spec.parse(file.text, str(path), Spec)
-        except (HostError, SpecError, yaml.YAMLError, LookupError, TypeError, ValueError):
+        except (HostError, SpecError, LookupError, TypeError, ValueError):
             continue
 
 

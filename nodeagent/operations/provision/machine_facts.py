@@ -11,7 +11,7 @@ from typing import get_args
 
 import yaml
 
-from nodeagent.errors import HostError
+from nodeagent.errors import HostError, SpecError
 from nodeagent.machine import json_text
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, short_hostname
@@ -96,7 +96,7 @@ def top_level_value(text: str, key: str) -> str:
     The spec is not validated, since it may be of a newer release. If it is not even YAML, each line
     that is not indented is read by itself.
     """
-    text = text[: document.MAX_BYTES]
+    text = text[: document.SPEC.max_bytes]
     words = _top_level_words(text)
     if words is None:
         lines = [line for line in text.splitlines() if line.startswith(key)]
@@ -108,8 +108,8 @@ def top_level_value(text: str, key: str) -> str:
 def _top_level_words(text: str) -> Mapping[str, str] | None:
     """Return the keys whose values are single words; None if the text is no YAML mapping."""
     try:
-        root = yaml.compose(text, document.Loader)  # which expands no alias
-    except (yaml.YAMLError, RecursionError, ValueError):
+        root = document.compose(text)
+    except SpecError:
         return None
     if not isinstance(root, yaml.MappingNode):
         return None

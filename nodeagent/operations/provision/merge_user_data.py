@@ -51,19 +51,18 @@ _NEEDED_MODULES = {
 }
 _CLOUD_CONFIG_HEADER = re.compile(r"#cloud-config(?!-)", re.IGNORECASE)
 _JINJA_HEADER = re.compile(r"##[ \t]*template:[ \t]*jinja", re.IGNORECASE)
-# PyYAML raises the built-in errors for some values, such as a date that does not exist.
-_YAML_ERRORS = (yaml.YAMLError, ValueError, LookupError, AttributeError, RecursionError)
+# None of these reads past the next opening, or a line of openings would take quadratic time.
+_JINJA_STATEMENT = re.compile(r"\{%(?:(?!\{%).)*?%\}|\{#(?:(?!\{#).)*?#\}")
+_JINJA_EXPRESSION = re.compile(r"\{\{(?:(?!\{\{).)*?\}\}")
 
 
 def read_own(file: Path) -> str:
     """Return the text of the owner's user-data; raises SpecError if it cannot be merged."""
     name = input_file.display_name(file)
     try:
-        data = input_file.read(file, cloud_config.MAX_BYTES + 1)
-        if len(data) > cloud_config.MAX_BYTES:
-            message = f"is larger than the {cloud_config.MAX_BYTES} bytes that providers take"
-            raise _error(name, message, "have the machine download large files")
-        own = input_file.decode(data)
+        own = input_file.decode(document.read_bytes(file, document.USER_DATA))
+    except document.LimitError as error:
+        raise error.in_file(name) from None
     except OSError as error:
         raise _error(name, f"cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
@@ -84,7 +83,7 @@ def merge_cloud_config(ours: str, own: str, own_name: str) -> str:
     and UsageError if the result is longer than a provider takes.
     """
     part_type, own_content = _parse_own(own, own_name)
-    our_config = _with_late_installation(yaml.safe_load(ours))
+    our_config = _with_late_installation(cloud_config.load_yaml(ours))
     header = "".join(itertools.takewhile(lambda line: line.startswith("#"), ours.splitlines(True)))
     if isinstance(own_content, dict):
         body = cloud_config.dump_yaml(_merge_keys(our_config, own_content))
@@ -133,6 +132,10 @@ def _merge_keys(ours: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
 
 def _parse_own(own: str, name: str) -> tuple[str, dict[str, Any] | str]:
     """Return its MIME type, and the keys of a cloud-config or else the text; raises SpecError."""
+    try:
+        document.check_size(own, document.USER_DATA)
+    except document.LimitError as error:
+        raise error.in_file(name) from None
     if re.search(r"[\ud800-\udfff]", own):
         raise _error(name, "is not UTF-8 text", "save it as UTF-8, uncompressed")
     text = own.removeprefix("\ufeff").replace("\r\n", "\n")
@@ -153,21 +156,17 @@ def _parse_own(own: str, name: str) -> tuple[str, dict[str, Any] | str]:
 
 
 def _parse_cloud_config(text: str, name: str) -> dict[str, Any]:
-    try:
-        tree = yaml.compose(text, yaml.SafeLoader)
-        config = yaml.safe_load(text)
-    except (yaml.reader.ReaderError, yaml.MarkedYAMLError) as error:
-        raise SpecError(tuple(document.syntax_problems(error, text, name))) from error
-    except _YAML_ERRORS as error:
-        message = "has a value that YAML cannot read, such as a date that does not exist"
-        raise _error(name, message, "put it in quotes") from error
+    tree = document.compose(text, name, document.USER_DATA, document.StandardLoader)
+    # Constructing a tree resolves its merge keys in place, so the keys are taken before.
+    key_nodes = [key for key, _ in tree.value] if isinstance(tree, yaml.MappingNode) else []
+    config = None if tree is None else document.construct(tree, name)
     if config is None:
         return {}
-    if tree is None or not isinstance(config, dict):
+    if not isinstance(config, dict):
         raise _error(name, "holds no mapping of keys to values")
     problems = []
     lines: dict[str, int] = {}
-    for key_node, _ in tree.value:
+    for key_node in key_nodes:
         key = key_node.value
         line = key_node.start_mark.line + 1
         if key in lines and key != "<<":
@@ -183,11 +182,10 @@ def _parse_cloud_config(text: str, name: str) -> dict[str, Any]:
 
 def _check_template(text: str, name: str) -> None:
     """Raise SpecError for the conflicts that show in a template before it is rendered."""
-    without_statements = re.sub(r"\{%.*?%\}|\{#.*?#\}", "", text)
-    without_jinja = re.sub(r"\{\{.*?\}\}", "value", without_statements)
+    without_jinja = _JINJA_EXPRESSION.sub("value", _JINJA_STATEMENT.sub("", text))
     config = None
-    with contextlib.suppress(*_YAML_ERRORS):  # it may be YAML only once it is rendered
-        config = yaml.safe_load(without_jinja)
+    with contextlib.suppress(SpecError):  # it may be YAML only once it is rendered
+        config = cloud_config.load_yaml(without_jinja)
     if not isinstance(config, dict):
         return
     written_out = {key: value for key, value in config.items() if isinstance(value, list)}

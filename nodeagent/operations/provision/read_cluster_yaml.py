@@ -32,10 +32,15 @@ class ClusterYaml:
 
     @property
     def content(self) -> dict[str, Any] | None:
-        """The parsed mapping; None if the text is not a YAML mapping."""
+        """The parsed mapping; None if the text is not a YAML mapping.
+
+        Raises SpecError for a file that is past a limit, so that no command goes on with it.
+        """
         try:
-            content = yaml.load(self.text, document.Loader) or {}
-        except (yaml.YAMLError, RecursionError, ValueError):
+            content = document.load(self.text, str(self.path)) or {}
+        except document.SpecLimitError:
+            raise
+        except SpecError:
             return None
         return content if isinstance(content, dict) else None
 

@@ -11,10 +11,8 @@ from dataclasses import field, replace
 from pathlib import Path
 from typing import Annotated, TypeVar
 
-import yaml
-
 from nodeagent import paths
-from nodeagent.errors import Exit, HostError, HostKeyMismatch, LoginError, Secret
+from nodeagent.errors import Exit, HostError, HostKeyMismatch, LoginError, Secret, SpecError
 from nodeagent.machine import polling, records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Clock, RemoteShell
@@ -265,7 +263,7 @@ def parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
     """Return the files in a server's user-data; raises HostError where it sent something else."""
     try:
         return cloud_config.parse_files(user_data)
-    except (yaml.YAMLError, LookupError, TypeError, ValueError, RecursionError) as error:
+    except (SpecError, LookupError, TypeError, ValueError) as error:
         raise HostError("read the user-data of", server.name, "it has sent none") from error
 
 

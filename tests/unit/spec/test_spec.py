@@ -103,7 +103,7 @@ def changed(line: str) -> str:
         ),
         pytest.param(
             "[" * 10_000,
-            "node.yaml: is nested too deeply; a spec has three levels",
+            "node.yaml: has more than 50 levels of nesting (check that this is the right file)",
             id="ten-thousand-brackets",
         ),
         pytest.param(
@@ -451,7 +451,7 @@ def test_all_mistakes_are_reported_at_once() -> None:
         ),
         pytest.param(
             lambda path: path.write_bytes(b"#" * 10_000_000),
-            "is larger than 65536 bytes; a spec has a few hundred",
+            "has more than 65536 bytes (a spec has a few hundred: is this the right file?)",
             id="ten-megabytes",
         ),
         pytest.param(

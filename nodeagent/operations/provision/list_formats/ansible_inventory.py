@@ -9,13 +9,12 @@ import graphlib
 import logging
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.machine.ssh_login import Login
 from nodeagent.operations.provision.list_formats.rows import (
-    MAX_MACHINES,
     Cell,
     Kind,
     Row,
@@ -26,6 +25,7 @@ from nodeagent.operations.provision.list_formats.rows import (
     refusal,
     says_address,
 )
+from nodeagent.spec.document import ValueCounter
 from nodeagent.spec.value_types import format_value
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,6 @@ Variables = dict[str, str]
 SECTION = re.compile(r"\[([^\s:\]\[\"{,]+)(?::(\w+))?\]\s*(?:[#;].*)?")
 HOST_RANGE = re.compile(r"\[(?:([0-9]{0,9}):([0-9]{1,9})|([a-z]):([a-z]))(?::([1-9][0-9]{0,8}))?\]")
 MAX_GROUPS = 500
-_MAX_MEMBERSHIPS = 20 * MAX_MACHINES  # of hosts in groups, all counted together
 _MAX_HOST_LENGTH = 300
 _SSH_CONNECTIONS = ("ssh", "smart", "paramiko", "paramiko_ssh")
 # Where both are set, Ansible takes the `ansible_ssh_` form.
@@ -76,7 +75,7 @@ class _Inventory:
     def __init__(self) -> None:
         self.hosts: dict[str, _Host] = {}
         self.groups: dict[str, _Group] = {"all": _Group()}
-        self._memberships = 0
+        self._counter = ValueCounter()
 
     def group(self, name: str) -> _Group:
         if name not in self.groups and len(self.groups) >= MAX_GROUPS:
@@ -98,10 +97,13 @@ class _Inventory:
                 host.line = line
             host.groups.add(group)
             host.variables |= port | variables
-            self._memberships += 1
+            self._count([name, *host.variables.values()])
         check_count(len(self.hosts), line)
-        if self._memberships > _MAX_MEMBERSHIPS:
-            raise refusal(line, f"its groups have over {_MAX_MEMBERSHIPS} members: list fewer")
+
+    def _count(self, values: Iterable[str]) -> None:
+        """Count the values that a host gets, since ranges and groups multiply what is written."""
+        for value in values:
+            self._counter.add(value)
 
     def rows(self) -> list[Row]:
         """Return a row for each host, and log what to do about variables that have no effect."""
@@ -121,6 +123,7 @@ class _Inventory:
             variables: Variables = {}
             for group in groups:
                 variables |= self.groups[group].variables
+                self._count([group, *self.groups[group].variables.values()])
             variables |= host.variables
             all_variables.update(variables)
             cells = [*_login_cells(name, host, variables), *_other_cells(name, host, variables)]

@@ -15,9 +15,9 @@ from nodeagent.operations.provision.list_formats import (
     tables,
 )
 from nodeagent.operations.provision.list_formats.rows import Row
+from nodeagent.spec.document import MACHINE_LIST, LimitError, ValueCounter, check_size
 
-MAX_LENGTH = 4_000_000  # hcloud's JSON has several thousand characters for each machine
-
+_TABLE_VALUE = re.compile(r"[^\s,;|]+|[,;|\t](?= *[,;|\t])|\n")  # a word, an empty cell or a line
 _COLOUR = re.compile(r"\x1b\[[0-9;]{0,20}m")
 _OUTPUT_LINE = re.compile(r"[\w-]+ += |to(map|list|set)\(|<<")
 _JSON_START = re.compile(r'\{\s*("|\}|\w|$)|\[\s*([]["{]|$)|"[^"]*\\n"$')
@@ -27,8 +27,14 @@ _INVENTORY_LINE = re.compile(r"\S+\s+\w+=|\S+\s.*\bansible_\w+ *=")
 
 def read_rows(text: str) -> list[Row]:
     """Return a row for each machine in the text; raises UsageError."""
-    if len(text) > MAX_LENGTH:
-        raise UsageError(f"the list has over {MAX_LENGTH} characters: is this the right file?")
+    try:
+        check_size(text, MACHINE_LIST)
+        return _read_any_format(text)
+    except LimitError as error:
+        raise UsageError(f"the list has {error.excess}: {error.fix}") from None
+
+
+def _read_any_format(text: str) -> list[Row]:
     if text.startswith("PK\x03\x04"):
         raise UsageError("the list is a workbook or another ZIP file: save it as CSV")
     lines = _clean_lines(text)
@@ -51,6 +57,9 @@ def read_rows(text: str) -> list[Row]:
 def _line_rows(text: str) -> list[Row]:
     """Return the rows of a text that has a line for each machine."""
     lines = _clean_lines(text)
+    counter = ValueCounter()
+    for value in _TABLE_VALUE.finditer("\n".join(lines)):
+        counter.add(value[0])
     if any(map(_is_inventory_line, lines)):
         return ansible_inventory.read_ini(lines)
     return list(tables.read_rows(lines))

@@ -1,27 +1,23 @@
 """Parses JSON, YAML and the text of `terraform output` into dicts with string keys, and lists.
 
-All three refuse a key that is given twice, since the second would hide a machine.
+All three refuse a key that is given twice, since the second would hide a machine. They raise
+UsageError, and `document.LimitError` for a text that is past a limit.
 """
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import yaml
 
-from nodeagent.errors import UsageError
-from nodeagent.machine import json_text
+from nodeagent.errors import SpecError, UsageError
 from nodeagent.operations.provision.list_formats.rows import refusal
 from nodeagent.spec import document
 from nodeagent.spec.value_types import format_value
-
-# Of a YAML text, and of the same with its aliases written out. PyYAML needs seconds for this much.
-MAX_YAML_LENGTH = 1_000_000
-_MIN_NODE_LENGTH = 8  # what a key or a value counts for at least
-_TOO_DEEP = "it is nested too deeply: is this the right file?"
 
 
 def _to_dict(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
@@ -36,7 +32,9 @@ def _to_dict(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 def parse_json(text: str) -> Any:
     """Return the value in JSON, or in Terraform's similar notation; raises UsageError."""
     try:
-        return json_text.parse(text, _to_dict)
+        return document.load_json(text, document.MACHINE_LIST, _to_dict)
+    except document.LimitError:
+        raise
     except ValueError:
         return parse_terraform(text)
 
@@ -46,61 +44,43 @@ def parse_json(text: str) -> Any:
 
 def parse_yaml(text: str) -> Any:
     """Return the value in a YAML text, with every scalar as a string or None; raises UsageError."""
-    if len(text) > MAX_YAML_LENGTH:
-        raise refusal(None, f"its YAML has over {MAX_YAML_LENGTH} characters: convert it to JSON")
     try:
-        tree = yaml.compose(text, yaml.BaseLoader)
-    except RecursionError:
-        raise refusal(None, _TOO_DEEP) from None
-    except (yaml.reader.ReaderError, yaml.MarkedYAMLError) as error:
-        problem = document.syntax_problems(error, text, "")[0]
+        tree = document.compose(text, limit=document.ANY_YAML)
+    except SpecError as error:
+        problem = error.problems[0]
         fix = problem.hint or "correct it"
         raise refusal(problem.line, f"this {problem.message}; {fix}") from None
-    except (ValueError, OverflowError):  # from PyYAML, for an escape beyond Unicode's range
-        raise refusal(
-            None, "its YAML has an invalid escape after a backslash: correct it"
-        ) from None
-    return None if tree is None else _YamlConverter().convert(tree, 0)
+    return None if tree is None else _convert(tree)
 
 
-class _YamlConverter:
-    """Writes out aliases and merge keys up to a limit, and ignores tags such as `!vault`."""
+def _convert(node: yaml.Node) -> Any:
+    """Write out aliases and merge keys, and ignore tags such as `!vault`."""
+    if isinstance(node, yaml.ScalarNode):
+        return None if node.value in ("", "~", "null") else node.value
+    if isinstance(node, yaml.SequenceNode):
+        return [_convert(item) for item in node.value]
+    return _convert_mapping(node)
 
-    def __init__(self) -> None:
-        self._length = 0
 
-    def convert(self, node: yaml.Node, level: int) -> Any:
-        is_scalar = isinstance(node, yaml.ScalarNode)
-        self._length += max(len(node.value) if is_scalar else 0, _MIN_NODE_LENGTH)
-        if self._length > MAX_YAML_LENGTH or level > json_text.MAX_LEVELS:
-            raise refusal(
-                None, "its YAML is too large or too deep with its aliases written out: use fewer"
-            )
-        if is_scalar:
-            return None if node.value in ("", "~", "null") else node.value
-        if isinstance(node, yaml.SequenceNode):
-            return [self.convert(item, level + 1) for item in node.value]
-        return self._convert_mapping(node, level)
-
-    def _convert_mapping(self, node: yaml.Node, level: int) -> dict[str, Any]:
-        merged: dict[str, Any] = {}
-        own: dict[str, Any] = {}
-        for key_node, value_node in node.value:
-            line = key_node.start_mark.line + 1
-            if not isinstance(key_node, yaml.ScalarNode):
-                raise refusal(line, "nodeagent cannot fill in a template: write the value itself")
-            key = self.convert(key_node, level) or ""
-            value = self.convert(value_node, level + 1)
-            if key in own:
-                raise refusal(line, f"{format_value(key)} is given twice: delete one, or rename it")
-            if key != "<<":
-                own[key] = value
-                continue
-            for source in reversed(value if isinstance(value, list) else [value]):
-                if not isinstance(source, dict):
-                    raise refusal(line, "`<<` merges only mappings: name one with *ALIAS")
-                merged |= source
-        return merged | own
+def _convert_mapping(node: yaml.Node) -> dict[str, Any]:
+    merged: dict[str, Any] = {}
+    own: dict[str, Any] = {}
+    for key_node, value_node in node.value:
+        line = key_node.start_mark.line + 1
+        if not isinstance(key_node, yaml.ScalarNode):
+            raise refusal(line, "nodeagent cannot fill in a template: write the value itself")
+        key = _convert(key_node) or ""
+        value = _convert(value_node)
+        if key in own:
+            raise refusal(line, f"{format_value(key)} is given twice: delete one, or rename it")
+        if key != "<<":
+            own[key] = value
+            continue
+        for source in reversed(value if isinstance(value, list) else [value]):
+            if not isinstance(source, dict):
+                raise refusal(line, "`<<` merges only mappings: name one with *ALIAS")
+            merged |= source
+    return merged | own
 
 
 # -- Terraform's notation
@@ -131,7 +111,7 @@ def parse_terraform(text: str) -> Any:
     values in a row, as jq prints them, are a list. Raises UsageError.
     """
     parser = _TerraformParser(text)
-    if len(parser.tokens) > 1 and parser.tokens[1].text == "=":
+    if parser.tokens[1].text == "=":
         return {name: {"value": value} for name, value in parser.read_mapping("", 0).items()}
     values = parser.read_list("", 0)
     return values[0] if len(values) == 1 else values
@@ -139,16 +119,27 @@ def parse_terraform(text: str) -> Any:
 
 class _TerraformParser:
     def __init__(self, text: str) -> None:
-        self.tokens: deque[_Token] = deque()
+        self._counter = document.ValueCounter()
+        self._unread = self._scan(text)
+        self.tokens = deque(itertools.islice(self._unread, 2))  # the next two
+
+    def _scan(self, text: str) -> Iterator[_Token]:
+        """Yield the tokens, and then the end of the text again and again."""
         line = 1
         for match in _TOKEN.finditer(text):
             token = _Token(match.lastgroup or "other", match[0], line)
             if token.kind == "other":
                 raise self._unexpected(token)
             if token.kind != "space":
-                self.tokens.append(token)
+                yield token
+            elif not token.text.isspace():  # a comment
+                self._counter.add()
             line += token.text.count("\n")
-        self.tokens.append(_Token("end", "", line))
+        yield from itertools.repeat(_Token("end", "", line))
+
+    def _take(self) -> _Token:
+        self.tokens.append(next(self._unread))
+        return self.tokens.popleft()
 
     def read_list(self, closing: str, level: int) -> list[Any]:
         values = []
@@ -160,6 +151,7 @@ class _TerraformParser:
     def read_mapping(self, closing: str, level: int) -> dict[str, Any]:
         pairs = []
         while not self._skip(closing):
+            self._counter.add()
             key = self._read_text()
             if not (self._skip("=") or self._skip(":")):
                 raise self._unexpected(self.tokens[0])
@@ -169,22 +161,21 @@ class _TerraformParser:
 
     def _read_value(self, level: int) -> Any:
         token = self.tokens[0]
-        if level > json_text.MAX_LEVELS:
-            raise refusal(token.line, _TOO_DEEP)
+        self._counter.add(level=level)
         if self._skip("["):
             return self.read_list("]", level + 1)
         if self._skip("{"):
             return self.read_mapping("}", level + 1)
         if token.kind == "function":  # a conversion, such as tomap({…})
-            self.tokens.popleft()
+            self._take()
             return next(iter(self.read_list(")", level + 1)), None)
         if token.kind == "hidden":
-            self.tokens.popleft()
+            self._take()
             return None
         return self._read_text()
 
     def _read_text(self) -> str:
-        token = self.tokens.popleft()
+        token = self._take()
         if token.kind == "heredoc":
             return token.text.partition("\n")[2].rpartition("\n")[0] + "\n"
         if token.kind not in ("string", "word"):
@@ -195,7 +186,7 @@ class _TerraformParser:
         """Drop the next token if it is this one; "" is the end of the text."""
         is_next = self.tokens[0].text == text
         if is_next:
-            self.tokens.popleft()
+            self._take()
         return is_next
 
     @staticmethod

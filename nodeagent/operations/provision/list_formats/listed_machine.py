@@ -23,6 +23,7 @@ from nodeagent.spec.address import private_range
 from nodeagent.spec.value_types import format_value
 from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 
+MAX_ADDRESSES = 100  # of one machine
 # ssh would take a user or a host that begins with a dash for an option.
 _USER = re.compile(r"\w[\w.-]*", re.ASCII)
 # [USER@]HOST[:PORT]. With a port, an IPv6 address is in brackets.
@@ -88,6 +89,9 @@ def read_machine(row: Row) -> ListedMachine:
         for text in _split_addresses(cell.text):
             _check_address(row, subject, text)
             addresses.append(_Address(cell.kind, text))
+            if len(addresses) > MAX_ADDRESSES:
+                problem = f"{subject} has more than {MAX_ADDRESSES} addresses: list fewer"
+                raise refusal(row.line, problem)
     if not addresses:
         raise refusal(
             row.line,

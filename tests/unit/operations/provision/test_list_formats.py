@@ -277,7 +277,7 @@ CAUSES = {
     "huge-ranges": ("n" + "[1:99]" * 9, "more than 2000 machines"),
     "yaml-aliases": (ALIASES, "aliases written out"),
     "yaml-alias-in-itself": ("a: &a [*a]", "aliases written out"),
-    "deep-json": ("[" * 5000, "nested too deeply"),
+    "deep-json": ("[" * 5000, "more than 50 levels"),
     "long-line": ("a " * 9000, "line 1 .*over 10000 characters"),
 }
 
