@@ -20,6 +20,7 @@ from nodeagent.operations.provision.list_formats.rows import (
     Row,
     check_count,
     check_line_length,
+    ip_version,
     kind_of,
     looks_like_address,
     refusal,
@@ -96,6 +97,7 @@ class _Inventory:
             if variables and not host.variables:
                 host.line = line
             host.groups.add(group)
+            _check_same_machine(name, host, port | variables, line)
             host.variables |= port | variables
             self._count([name, *host.variables.values()])
         check_count(len(self.hosts), line)
@@ -149,6 +151,28 @@ class _Inventory:
             depths[name] = max((depths[parent] + 1 for parent in parents[name]), default=0)
             ancestors[name] = {name}.union(*(ancestors[parent] for parent in parents[name]))
         return depths, ancestors
+
+
+def _check_same_machine(name: str, host: _Host, variables: Variables, line: int | None) -> None:
+    """Refuse a host that is listed again with another address; Ansible would take the last one."""
+    earlier = _addresses(host.variables)
+    for kind, address in _addresses(variables).items():
+        if earlier.get(kind, address) != address:
+            raise refusal(
+                line,
+                f"{format_value(name)} is listed with both {format_value(earlier[kind])} and "
+                f"{format_value(address)}: correct one, or give each machine a name of its own",
+            )
+
+
+def _addresses(variables: Variables) -> dict[Kind, str]:
+    """Return the host and the port for SSH, and the private address, as far as these have them."""
+    addresses = {}
+    for name, value in sorted(variables.items()):  # so that the `ansible_ssh_` form is the last
+        is_for_ssh = name in (*_LOGIN_VARIABLES[Kind.LOGIN], *_LOGIN_VARIABLES[Kind.PORT])
+        if is_for_ssh or (kind_of(name) is Kind.PRIVATE and ip_version(value) == 4):
+            addresses[kind_of(name)] = value
+    return addresses
 
 
 def _expand_ranges(pattern: str, line: int | None) -> list[str]:
