@@ -19,6 +19,7 @@ from nodeagent.commands.bootstrap import (
 )
 from nodeagent.commands.cluster_argument import PLAN_ENDING, say
 from nodeagent.commands.common import make_loop, require_root
+from nodeagent.commands.confirm import confirm
 from nodeagent.commands.drain import make_drain_client
 from nodeagent.commands.machines_argument import read_machine_list
 from nodeagent.commands.release_argument import release_finder
@@ -54,6 +55,8 @@ def add_to(verbs: Any) -> None:
     about = "without NAME: as for install"
     parser.add_argument("--spec", type=Path, metavar="FILE", dest="spec_file", help=about)
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+    about = "with --back: do not ask first on a terminal"
+    parser.add_argument("--yes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -87,6 +90,10 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
         _print_paragraph(survey.describe_applied_options())
     elif arguments.back:
         survey = adopter.survey(targets)
+        names = ", ".join(member.name for member in survey.members if member.facts.is_adopted)
+        if names:
+            question = f"Remove nodeagent, Consul's data and the backups from {names}?"
+            confirm(question, is_confirmed=arguments.yes)
         adopter.undo_adoption(survey)
         _print_paragraph(survey.describe_removal())
     else:

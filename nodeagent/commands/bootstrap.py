@@ -53,6 +53,8 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
     about = "log in to the machines and show what would be done; change nothing there"
     parser.add_argument("--plan", action="store_true", help=about)
+    about = "the servers in NAME/machines.txt that do not answer are destroyed: create it anew"
+    parser.add_argument("--destroyed", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -74,7 +76,13 @@ def run(arguments: argparse.Namespace) -> int:
         source = open_restore_source(arguments.restore, name, directory.secrets_file)
     find_program = release_finder(arguments.program)
     request = BootstrapRequest(
-        name, targets, find_program, arguments.may_be_open, source, arguments.plan
+        name,
+        targets,
+        find_program,
+        arguments.may_be_open,
+        source,
+        arguments.plan,
+        are_destroyed=arguments.destroyed,
     )
     make_nodes(directory.path, request)
     if arguments.plan:

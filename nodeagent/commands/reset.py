@@ -13,6 +13,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.commands.adopt import prepare_for_reset
 from nodeagent.commands.common import exit_code, require_root
+from nodeagent.commands.confirm import confirm
 from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import RefusedError
 
@@ -34,6 +35,7 @@ def add_to(verbs: Any) -> None:
         action="store_true",
         help=f"remove {paths.SECRETS}, too: it may be the last copy of the cluster's key",
     )
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -50,6 +52,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     host = local_host()
     pause.refuse_if_paused(host.files)
+    _confirm_losses(set(uninstall.losses(host).values()), arguments)
     autolock = Autolock(host)
     if uninstall.is_adopted(host):
         uninstall.refuse_losses(host, force=arguments.force, drop_secrets=arguments.drop_secrets)
@@ -66,3 +69,14 @@ def run(arguments: argparse.Namespace) -> int:
     if not cycle.is_ready:
         print(f"nodeagent: {cycle.message}", file=sys.stderr)
     return exit_code(cycle)
+
+
+def _confirm_losses(needed_options: set[str], arguments: argparse.Namespace) -> None:
+    """Ask on a terminal if the options allow a loss. If one is missing, a refusal follows."""
+    is_given = {"--force": arguments.force, "--drop-secrets": arguments.drop_secrets}
+    if not needed_options or not all(is_given[option] for option in needed_options):
+        return
+    lost = "this node's data of the cluster, and its backups"
+    if "--drop-secrets" in needed_options:
+        lost += f", and {paths.SECRETS}, which may be the last copy of the cluster's key"
+    confirm(f"This deletes {lost}. Go on?", is_confirmed=arguments.yes)

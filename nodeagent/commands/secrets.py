@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent import paths
 from nodeagent.commands.common import require_root
+from nodeagent.commands.confirm import confirm
 from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit, UsageError
 
@@ -69,6 +70,7 @@ def add_to(verbs: Any) -> None:
         example="sudo nodeagent secrets forget worker1",
     )
     forget.add_argument("node", metavar="NODE", help="its host name")
+    forget.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
 
 
 def run_new(arguments: argparse.Namespace) -> int:
@@ -117,7 +119,10 @@ def run_rotate(arguments: argparse.Namespace) -> int:
 
 def run_forget(arguments: argparse.Namespace) -> int:
     """Take the tokens of a lost node out of Consul."""
-    _make_rotation("secrets forget").forget(arguments.node)
+    rotation = _make_rotation("secrets forget")
+    question = f"Revoke the tokens of {arguments.node}? If it still runs, Consul will refuse it."
+    confirm(question, is_confirmed=arguments.yes)
+    rotation.forget(arguments.node)
     return Exit.OK
 
 

@@ -46,8 +46,8 @@ class Adopter:
 
     # -- inspection
 
-    def survey(self, given_targets: Sequence[Target]) -> SwarmSurvey:
-        """Inspect these machines, and all others that their Swarm lists.
+    def survey(self, given_targets: Sequence[Target], *, finds_others: bool = True) -> SwarmSurvey:
+        """Inspect these machines and, if it `finds_others`, all that their Swarm lists.
 
         The others are reached at their Swarm addresses, with the user name of the first machine.
         Raises RefusedError if these machines are not all in one Swarm, or none of them is a
@@ -71,6 +71,8 @@ class Adopter:
         others = [
             node for node in manager.nodes if node.id in left_out and node.state != swarm_nodes.DOWN
         ]
+        if not finds_others:
+            others = []
         logins = [_login_target(node, given_targets[0]) for node in others]
         for node, login, answer in zip(
             others, logins, self.ssh.installer.in_parallel(self._inspect, logins), strict=True

@@ -39,6 +39,7 @@ from nodeagent.operations.provision import (
     machine_list,
     preflight,
     renew_directory,
+    second_cluster,
 )
 from nodeagent.operations.provision.checked_shell import CheckedShell
 from nodeagent.operations.provision.cloud_config import StagedFile, with_setting
@@ -71,6 +72,7 @@ class BootstrapRequest:
     source: RestoreSource | None = None  # the backup to restore the cluster from
     is_plan: bool = False  # --plan: only report
     may_create: bool = True  # False for `add`, which must never begin a second cluster
+    are_destroyed: bool = False  # --destroyed: the listed servers that do not answer are gone
 
     @property
     def servers(self) -> list[Target]:
@@ -114,6 +116,9 @@ class Bootstrap:
         running_servers = [server for server in request.servers if server in nodes]
         if request.source is not None:
             _check_servers_are_new(request.source, running_servers, facts)
+        elif request.may_create:
+            new = [target for target in request.targets if target not in nodes]
+            self._check_which_cluster(request, new, running_servers)
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
@@ -140,6 +145,17 @@ class Bootstrap:
         for line in exposure.report(self.shell, cluster, requested, addresses):
             self.say(line)
         return bool(running_servers)
+
+    def _check_which_cluster(
+        self, request: BootstrapRequest, new: Sequence[Target], running_servers: Sequence[Target]
+    ) -> None:
+        """Raise RefusedError if new machines might join or duplicate a cluster by mistake."""
+        if new and (running_servers or self.directory.machines()):
+            second_cluster.check_directory_name(self.directory, new)
+        if not running_servers:
+            second_cluster.check_listed_servers_are_gone(
+                self.directory, self.installer, request.targets, are_destroyed=request.are_destroyed
+            )
 
     def _find_listed_nodes(
         self, request: BootstrapRequest, facts: dict[str, MachineFacts]
@@ -186,6 +202,7 @@ class Bootstrap:
                 facts[target.name].hostname, cluster, self.check_strictly
             )
         self._show_machines(request, facts, targets)
+        self.say(self._describe_cluster(request, cluster, server))
         self._check_ports(request, cluster, targets, facts)
         if request.is_plan:
             return targets
@@ -196,9 +213,34 @@ class Bootstrap:
             # Before the installation, so that `diagnose` and `logs` can explain one that fails.
             nodes = [target for target in request.targets if facts[target.name].is_node]
             renew_directory.complete_cluster_yaml(self.directory, cluster)
-            self.directory.write_machines([as_listed(each, facts) for each in (*nodes, *targets)])
+            self._replace_list([as_listed(each, facts) for each in (*nodes, *targets)])
         self._install_all(targets, facts, staged, cluster)
         return targets
+
+    def _describe_cluster(
+        self, request: BootstrapRequest, cluster: Cluster, server: Target | None
+    ) -> str:
+        """Return whether the new machines join a cluster or create one, and with which key."""
+        name, keys = cluster.cluster, self.directory.secrets_file
+        if server is not None:
+            return f"The new machines join the running cluster {name}, through {server.name}."
+        if request.source is not None:
+            return f"This restores the cluster {name}, with the key in {keys}."
+        if not cluster.is_secured:
+            return f"This creates the cluster {name}, without security."
+        if self.directory.files.exists(keys):
+            return f"This creates the cluster {name}, with the existing key in {keys}."
+        return f"This creates the cluster {name}, with a new key."
+
+    def _replace_list(self, machines: Sequence[Target]) -> None:
+        """Write the list of a new cluster; one with other logins is kept under another name."""
+        directory = self.directory
+        logins = {machine.login[1:] for machine in machines}
+        if any(listed.login[1:] not in logins for listed in directory.machines()):
+            copy = directory.unused_name(directory.machines_file)
+            directory.files.write(copy, directory.files.read(directory.machines_file) or "", 0o644)
+            self.say(f"The list of the earlier machines is kept as {copy}.")
+        directory.write_machines(machines)
 
     def _settings_for_first_nodes(
         self, request: BootstrapRequest, targets: Sequence[Target], facts: FactsByName

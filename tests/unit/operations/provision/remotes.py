@@ -185,10 +185,12 @@ class Rig:
     may_be_open: bool = False
     source: RestoreSource | None = None
     may_create: bool = True
+    are_destroyed: bool = False
+    path: str = "demo"
 
     @property
     def directory(self) -> ClusterDirectory:
-        return ClusterDirectory(Path("demo"), self.files)
+        return ClusterDirectory(Path(self.path), self.files)
 
     def run(self, text: str | None = None, *, is_plan: bool = False) -> bool:
         self.text = self.text if text is None else text
@@ -205,6 +207,7 @@ class Rig:
                 self.source,
                 is_plan,
                 self.may_create,
+                self.are_destroyed,
             )
         )
 

@@ -135,7 +135,11 @@ def test_the_directory_of_destroyed_machines_makes_a_cluster_in_another_network(
     lab.shell.remotes = {login: Remote({}, refuses=10**6) for login in lab.shell.remotes}
     lab.text = ""
     servers = [lab.rent(f"server{n}", f"eth0 172.16.0.{n}/24") for n in (2, 3, 4)]
+    earlier_list = lab.files.read(Path("demo/machines.txt"))
+    lab.are_destroyed = True
     assert not lab.run()
+    assert lab.files.read(Path("demo/machines.txt.1")) == earlier_list
+    assert "This creates the cluster demo, with the existing key in demo/secrets.json." in lab.said
     for node in (spec_of(servers[0]), spec.dump(lab.directory.cluster_yaml().parse({}))):
         assert (node["servers"], node["address"]) == (3, "172.16.0.0/24")
         assert node["join"] == ["172.16.0.2", "172.16.0.3", "172.16.0.4"]

@@ -130,6 +130,30 @@ def option(name: str, value: object) -> Fault:
     return lambda lab: setattr(lab, name, value)
 
 
+def a_copy(lab: Rig) -> None:
+    """`cp -r demo staging`, for the next command."""
+    for name in lab.files.names(Path("demo")):
+        lab.files.write(Path("staging", name), lab.files.read(Path("demo", name)) or "", 0o600)
+    lab.path = "staging"
+
+
+def new_server(name: str) -> Fault:
+    def add(lab: Rig) -> None:
+        lab.shell.remotes[THIRD] = a_machine(hostname=name)
+        lab.text = f"{name} {THIRD} 10.0.0.3 server\n"
+
+    return add
+
+
+def no_directory(lab: Rig) -> None:
+    lab.files.remove_tree(Path(lab.path))
+    lab.path = "demo"
+    lab.files.remove_tree(Path("demo"))
+
+
+COPIED = each(running, a_copy, new_server("staging-server1"))
+NAMESAKE = each(running, new_server("server1"))
+SILENT = each(running, server_refuses(2), new_server("server2"))
 ARM = {"processor": "aarch64"}
 OF_ANOTHER = worker(spec="cluster: other\nrole: worker\n")
 UNCLEAR = listing(LIST.replace("server1", "webserver1").replace("worker1", "manager1"))
@@ -229,6 +253,17 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         "start one",
         then(server_refuses(0)),
     ),
+    "a-copy-for-a-new-cluster": (COPIED, "does not exist yet", then(no_directory)),
+    "a-copy-renamed": (COPIED, "call the directory demo", then(option("path", "demo"))),
+    "a-copy-added": (COPIED, "nodeagent add staging", then(option("may_create", False))),
+    "a-servers-name-for-a-new-cluster": (NAMESAKE, "does not exist yet", then(no_directory)),
+    "a-servers-name-changed": (NAMESAKE, "give them other names", then(new_server("server2"))),
+    "silent-servers-are-back": (SILENT, "when one answers", then(server_refuses(0))),
+    "silent-servers-are-gone": (
+        each(SILENT, server_refuses(10**6)),
+        "add --destroyed",
+        then(option("are_destroyed", True)),
+    ),
     "promoted-by-hand": (
         each(running, lambda lab: lab.shell.remotes[WORKER].edit_spec(role="server")),
         "name it with --servers",
@@ -294,7 +329,7 @@ def test_every_refusal_has_a_case() -> None:
         met.add((Path(frame.filename).name, frame.lineno))
     raised = set()
     modules = ("bootstrap", "directory_entries", "exposure", "machine_addresses", "preflight")
-    for name in (*modules, "machine_list"):
+    for name in (*modules, "machine_list", "second_cluster"):
         file = Path(machine_list.__file__).with_name(f"{name}.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             if isinstance(node, ast.Raise) and re.match("raise (Refused|Usage)", ast.unparse(node)):
