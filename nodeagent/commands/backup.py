@@ -132,12 +132,13 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
     from nodeagent.machine.adapters.command_output import receive_file
+    from nodeagent.machine.adapters.pki import LocalPki
+    from nodeagent.operations.provision import cluster_key
     from nodeagent.operations.remote import backups
 
     path = backups.download(cluster, name, directory, receive_file)
     print(path, flush=True)
-    secrets_file = cluster.directory.secrets_file
-    print(f"it is encrypted: keep {secrets_file}, which opens it", file=sys.stderr)
+    print(cluster_key.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
 
 
 def local_backup_job() -> BackupJob:

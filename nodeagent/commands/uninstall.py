@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+import shlex
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.bootstrap import make_bootstrap
@@ -13,11 +14,15 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     say,
 )
+from nodeagent.commands.confirm import can_ask, confirm
+from nodeagent.commands.push import make_pusher
 from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit
 
 if TYPE_CHECKING:
     from nodeagent.operations.provision.machine_list import Target
+    from nodeagent.operations.remote.cluster import RemoteCluster
+    from nodeagent.operations.remote.node_state import NodeState
 
 
 def add_to(verbs: Any) -> None:
@@ -27,13 +32,15 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument("--plan", action="store_true", help=PLAN_HELP)
-    actions.add_argument("--yes", action="store_true", help="do it; this cannot be undone")
+    actions.add_argument(
+        "--yes", action="store_true", help="do it without asking; this cannot be undone"
+    )
+    about = "in an adopted Swarm: go on although a service would start without its data"
+    parser.add_argument("--force", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 when it is done or only planned, and 3 if neither --plan nor --yes is given."""
-    from nodeagent.machine.adapters.pki import LocalPki
-    from nodeagent.operations.adoption.over_ssh import Adopter
+    """Return 0 when it is done or only planned, and 3 in a script without --plan or --yes."""
     from nodeagent.operations.remote import node_state, uninstall
 
     cluster = open_cluster(arguments.directory)
@@ -45,14 +52,42 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK
     for paragraph in uninstall.describe_uninstall(cluster, nodes):
         say(paragraph)
-    if not arguments.yes:
-        say(f"Nothing was changed. To do it: nodeagent uninstall {directory.path} --yes")
+    uninstall.check(cluster, nodes, is_forced=arguments.force)
+    if arguments.plan or not (arguments.yes or can_ask()):
+        say(f"Nothing was changed. To do it: {_command_to_do_it(arguments)}")
         return Exit.OK if arguments.plan else Exit.BLOCKED
+    question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
+    confirm(question, is_confirmed=arguments.yes)
+    _uninstall(cluster, nodes)
+    return Exit.OK
+
+
+def _command_to_do_it(arguments: argparse.Namespace) -> str:
+    words = ["nodeagent", "uninstall", str(arguments.directory)]
+    for name in arguments.without:
+        words += ["--without", name]
+    if arguments.force:
+        words.append("--force")
+    return shlex.join([*words, "--yes"])
+
+
+def _uninstall(cluster: RemoteCluster, nodes: Mapping[Target, NodeState]) -> None:
+    from nodeagent.machine.adapters.pki import LocalPki
+    from nodeagent.operations.adoption.over_ssh import Adopter
+    from nodeagent.operations.provision import cluster_key
+    from nodeagent.operations.remote import remove, uninstall
+
+    directory = cluster.directory
+
+    def remove_node(machine: Target) -> None:
+        pusher = make_pusher(open_cluster(directory.path, cluster.client))  # with the shorter list
+        remove.remove_machine(pusher, machine.name, is_destroyed=False, is_plan=False)
 
     def undo_adoption(adopted: Sequence[Target]) -> None:
         adopter = Adopter(make_bootstrap(directory.path), directory.cluster_name(), say)
-        adopter.undo_adoption(adopter.survey(adopted))
+        adopter.undo_adoption(adopter.survey(adopted, finds_others=False))
 
-    uninstall.uninstall(cluster, nodes, LocalPki(), undo_adoption)
-    say(f"nodeagent is off all these machines. {directory.path} stays, with the cluster's key.")
-    return Exit.OK
+    pki = LocalPki()
+    uninstall.uninstall(cluster, nodes, pki, remove_node=remove_node, undo_adoption=undo_adoption)
+    key = ", with the cluster's key" if cluster_key.is_saved(directory, pki) else ""
+    say(f"nodeagent is off all these machines. {directory.path} stays{key}.")

@@ -186,6 +186,8 @@ class CheckedShell:
 
     def _check_keys(self, login: str, identity: MachineIdentity) -> None:
         if not identity.fingerprints:  # if its keys are damaged, `diagnose` has to reach it
+            if identity.has_security_off and not self._directory.has_security_off():
+                self._ask_servers()
             if identity.has_security_off and self._known:
                 raise self._foreign(login, "is a node of another cluster, which has no security")
             return

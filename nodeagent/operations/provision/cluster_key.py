@@ -37,7 +37,7 @@ def renew(directory: ClusterDirectory, servers_text: str, pki: Pki) -> str:
     notice = ""
     if own_text is not None and own_keys is None:
         old_file = directory.unused_name(file)
-        directory.files.move(file, old_file)
+        directory.files.write(old_file, own_text, 0o600)
         notice = f"{file} could not be read: it is kept as {old_file}, and fetched from a server"
     if own_keys is None or own_keys.serial < servers_keys.serial:
         directory.files.write(file, servers_text, 0o600)
@@ -86,6 +86,19 @@ def read(directory: ClusterDirectory, pki: Pki) -> ServerSecrets | None:
 def is_saved(directory: ClusterDirectory, pki: Pki) -> bool:
     """Whether the directory has its cluster's key, and so opens that cluster's backups."""
     return read(directory, pki) is not None and not directory.has_other_key()
+
+
+def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
+    """Return what opens a backup of the cluster, which has just been downloaded."""
+    file = directory.secrets_file
+    if directory.has_security_off():
+        return "the cluster has no security, so anybody who has this file can open it"
+    if is_saved(directory, pki):
+        return f"it is encrypted: keep {file}, which opens it"
+    return (
+        f"it is encrypted, and {file} does not have the key that opens it. This fetches the key "
+        f"from a server: nodeagent bootstrap {directory.path}"
+    )
 
 
 def _parse(text: str, pki: Pki) -> ServerSecrets | None:

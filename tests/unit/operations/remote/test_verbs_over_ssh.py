@@ -56,6 +56,16 @@ def backup_list(*names: str) -> RemoteResult:
 # -- any machine that answers
 
 
+def test_a_wrong_line_is_named_and_another_machine_answers(machines: Machines, capfd: Out) -> None:
+    machines.hostnames["server1"] = "worker1"
+    assert main(["status", "demo", "--json"]) == Exit.OK
+    output, errors = capfd.readouterr()
+    assert len(json.loads(output)["nodes"]) == len(ADDRESSES)
+    assert "server1 has the login 192.0.2.11, where worker1 answers: correct its line" in errors
+    assert main(["status", "demo", "--node", "server1"]) == Exit.BLOCKED
+    assert "server1" not in machines.asked_for(STATUS)
+
+
 def test_only_one_server_is_asked_if_it_answers(machines: Machines, capfd: Out) -> None:
     assert main(["status", "demo", "--json"]) == Exit.OK
     assert_fits(json.loads(capfd.readouterr().out), "cluster.schema.json")
