@@ -143,6 +143,9 @@ BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
 
 PUSH = STATE / "push"
 PUSHED_SPEC = PUSH / "pushed.yaml"  # what the directory asked for; any other value is a local edit
+PUSH_CHANGED = PUSH / "changed.json"  # which push has last changed each setting of this node
+PUSH_SERIALS = PUSH / "serials.json"  # on a server: the last push that was meant for each node
+PUSH_LOCK = Path("/run/nodeagent-push.lock")  # on a server; not in RUN, which `reset` removes
 # These exist only while a push is under way:
 PUSH_OLD_SPEC = PUSH / "old.yaml"  # the spec to roll back to
 PUSH_INSTALLED = PUSH / "installed"  # the digests of the specs that it has installed

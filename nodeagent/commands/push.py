@@ -33,6 +33,8 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
     about = "how long each node may take to be ready; default 600"
     parser.add_argument("--timeout", type=seconds, metavar="S", default=600.0, help=about)
+    about = "go on although a service could start without its data, or backups would be deleted"
+    parser.add_argument("--force", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -50,6 +52,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.upgrade or has_program
         else None,
         may_downgrade=has_program,
+        is_forced=arguments.force,
     )
     changed = make_pusher(cluster).push(request)
     if not changed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from typing import Any
 
 from nodeagent.commands.cluster_argument import (
@@ -12,6 +13,7 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     say,
 )
+from nodeagent.commands.confirm import confirm
 from nodeagent.commands.push import make_pusher
 from nodeagent.commands.shared_parser import add_verb
 from nodeagent.errors import Exit
@@ -24,17 +26,22 @@ def add_to(verbs: Any) -> None:
     about = "the machine is destroyed: only take it off the list"
     parser.add_argument("--destroyed", action="store_true", help=about)
     parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    about = "go on although a service would start on another node without its data"
+    parser.add_argument("--force", action="store_true", help=about)
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
 
 
 def run(arguments: argparse.Namespace) -> int:
     from nodeagent.operations.remote import remove
 
     cluster = open_cluster(arguments.directory)
-    remove.remove_machine(
-        make_pusher(cluster),
+    request = remove.RemoveRequest(
         arguments.node,
         is_destroyed=arguments.destroyed,
         is_plan=arguments.plan,
+        is_forced=arguments.force,
+        confirm=partial(confirm, is_confirmed=arguments.yes),
     )
+    remove.remove_machine(make_pusher(cluster), request)
     say(PLAN_ENDING if arguments.plan else f"{arguments.node} is removed.")
     return Exit.OK

@@ -14,6 +14,7 @@ from nodeagent.machine import json_text, records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.operations.provision import cloud_config
+from nodeagent.operations.provision.machine_facts import top_level_value
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.ssh_installer import COMMAND_TIMEOUT_S, NodeStatus
 from nodeagent.operations.remote.cluster import RemoteCluster
@@ -33,7 +34,7 @@ def engine(path):
 # Changes nothing, and prints the fields of NodeState as JSON. A request to the Engine's socket
 # would start an Engine that somebody has stopped.
 INSPECT_SCRIPT = f"""{ENGINE_CLIENT}
-import os, platform, subprocess
+import glob, os, platform, subprocess
 def read(path):
     try:
         return open(path, encoding="utf-8", errors="replace", newline="").read()
@@ -44,6 +45,11 @@ def output(*command):
         return subprocess.run(command, capture_output=True, text=True, timeout=20).stdout
     except (OSError, subprocess.TimeoutExpired):
         return ""
+def size(path):
+    try:
+        return os.path.getsize(path)
+    except OSError:
+        return 0
 info = {{}}
 if output("systemctl", "is-active", "{paths.ENGINE_UNIT}").strip() == "active":
     try:
@@ -60,6 +66,10 @@ print(json.dumps({{
     "pushed_spec": read("{paths.PUSHED_SPEC}") or first_spec,
     "old_spec": read("{paths.PUSH_OLD_SPEC}"),
     "installed_digests": read("{paths.PUSH_INSTALLED}"),
+    "changed_json": read("{paths.PUSH_CHANGED}"),
+    "serials_json": read("{paths.PUSH_SERIALS}"),
+    "is_drained_by_push": os.path.exists("{paths.PUSH_DRAINED}"),
+    "backup_bytes": sum(map(size, glob.glob("{paths.BACKUPS}/*.backup"))),
     "release": read("{paths.RELEASE_DIGEST}").strip(),
     "old_release": read("{paths.PUSH_OLD_RELEASE}").strip(),
     "version_line": output("{paths.LAUNCHER}", "--version"),
@@ -98,6 +108,10 @@ class NodeState:
     pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
     old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
     installed_digests: str = ""
+    changed_json: str = ""  # these two are for `push_serial.py`
+    serials_json: str = ""
+    is_drained_by_push: bool = False
+    backup_bytes: int = 0
     release: str = ""  # the digest of the installed release's file
     old_release: str = ""
     version_line: str = ""  # what `nodeagent --version` prints
@@ -110,6 +124,10 @@ class NodeState:
     lacks_nft: bool = False
 
     @property
+    def is_node(self) -> bool:
+        return self.is_installed and bool(self.spec)
+
+    @property
     def is_push_unfinished(self) -> bool:
         return bool(self.old_spec)
 
@@ -120,6 +138,11 @@ class NodeState:
             self.is_push_unfinished and spec_digest(self.spec) in self.installed_digests
         )
         return self.old_spec if is_unconfirmed else self.spec
+
+    @property
+    def is_server(self) -> bool:
+        """Whether it says that it is a server now, whatever the list says."""
+        return top_level_value(self.confirmed_spec, "role") in ("server", "manager")
 
     @property
     def confirmed_release(self) -> str:
@@ -166,10 +189,29 @@ def spec_digest(text: str) -> str:
 def read_states(
     cluster: RemoteCluster, machines: Sequence[Target]
 ) -> dict[Target, NodeState | HostError]:
-    """Return the state of each of these machines, or why it could not be read."""
+    """Return the state of each of these machines, or why it could not be read.
 
-    return cluster.on_each(
+    The nodes that an interrupted command has left drained are named.
+    """
+
+    answers = cluster.on_each(
         lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState), machines
+    )
+    for machine, answer in answers.items():
+        if isinstance(answer, NodeState) and answer.is_drained_by_push:
+            cluster.say(describe_drained(cluster, machine))
+    return answers
+
+
+def answered(answers: Mapping[Target, NodeState | HostError]) -> dict[Target, NodeState]:
+    """Return the states among the results of `read_states`."""
+    return {each: answer for each, answer in answers.items() if isinstance(answer, NodeState)}
+
+
+def describe_drained(cluster: RemoteCluster, machine: Target) -> str:
+    return (
+        f"{machine.name}: is drained by a command that has not finished; this ends the drain: "
+        f"nodeagent push {cluster.directory.path}"
     )
 
 
@@ -200,16 +242,19 @@ def read_services(cluster: RemoteCluster, server: Target) -> Mapping[str, Servic
     return read_record(cluster, server, SERVICES_SCRIPT, _ServiceList).services
 
 
-def find_unlisted_nodes(cluster: RemoteCluster, server: Target) -> list[str]:
-    """Return the cluster's nodes that its list lacks; none if this server cannot tell."""
+def find_unlisted_nodes(cluster: RemoteCluster, server: Target) -> dict[str, str]:
+    """Return the role of each node that the list lacks, by name, as far as this server can tell."""
     try:
         answer = cluster.shell.call(server.ssh, CLUSTER_STATUS_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
-        nodes = json_text.parse(answer.output)["nodes"]
-        names = [one_line(node["name"][:64]) for node in nodes if node["state"] != "missing"]
+        roles = {
+            one_line(node["name"][:64]): node.get("role", "")
+            for node in json_text.parse(answer.output)["nodes"]
+            if node["state"] != "missing"
+        }
     except (HostError, ValueError, KeyError, TypeError, AttributeError):
-        return []
+        return {}
     listed = {machine.name.lower() for machine in cluster.machines}
-    return [name for name in names if name not in listed]
+    return {name: role for name, role in roles.items() if name not in listed}
 
 
 def read_record(

@@ -1,26 +1,28 @@
 """Brings the edits in a cluster's directory to its nodes, one node at a time (`nodeagent push`).
 
 This module reads the directory and the nodes, and goes through them. `push_plan.py` decides what
-each one gets, and `push_node.py` changes it.
+each one gets, and `push_node.py` changes it. `add`, `remove` and `bootstrap` write specs in the
+same way, so they all pass the lock, the serial and the check of disruptions here.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
-from nodeagent.errors import RefusedError, SpecError
+from nodeagent.errors import NodeagentError, RefusedError, SpecError
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.machine.versions import version_numbers
 from nodeagent.operations.provision import preflight, renew_directory
-from nodeagent.operations.provision.machine_facts import top_level_value
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.provision.read_cluster_yaml import StrictCheck
-from nodeagent.operations.remote import node_state, push_plan
+from nodeagent.operations.remote import disruption, node_state, push_lock, push_plan, push_serial
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import NodeState
+from nodeagent.operations.remote.push_lock import PushLock
 from nodeagent.operations.remote.push_node import NodePush
 from nodeagent.operations.remote.push_plan import NodePlan, Release
 from nodeagent.spec.spec import Cluster, Spec
@@ -39,6 +41,30 @@ class PushRequest:
     # Returns the release for a kind of processor; None: the nodes keep theirs.
     find_release: Callable[[str], Release] | None = None
     may_downgrade: bool = False
+    is_forced: bool = False  # go on in spite of data on a node
+
+
+@frozen_dataclass
+class Rollout:
+    """What a command is about to write to cluster.yaml and to the nodes."""
+
+    written: Cluster  # cluster.yaml as it is
+    cluster: Cluster  # with the new `servers` and `join`
+    plans: Sequence[NodePlan]  # in their order
+    unlisted: Mapping[str, str]  # the roles of other nodes, by their names
+    is_servers_only: bool = False  # no other setting is written
+    leaving: Sequence[Target] = ()  # what `remove` is about to take out
+
+    @property
+    def changing(self) -> list[NodePlan]:
+        return [plan for plan in self.plans if plan.has_work]
+
+    @property
+    def remaining_servers(self) -> list[str]:
+        """The names of the servers that run now and afterwards, listed or not."""
+        listed = [plan.machine for plan in self.plans if plan.is_trusted_server]
+        names = [machine.name for machine in listed if machine not in self.leaving]
+        return names + [name for name, role in self.unlisted.items() if role == "server"]
 
 
 @frozen_dataclass
@@ -55,78 +81,103 @@ class Pusher:
         Raises SpecError for a wrong file, RefusedError where the push would do harm or a node was
         rolled back, and HostError.
         """
-        directory = self.cluster.directory
-        directory.check_files()
-        states = self._keep_nodes(node_state.read_required_states(self.cluster, request.left_out))
-        written = self.read_cluster_yaml(states)
-        directory.check_settings(written, self.check_strictly)
-        cluster = self._with_listed_roles(written, states, request.left_out)
-        desired = push_plan.desired_specs(directory, cluster, self.cluster.machines)
-        plans = [
-            self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
-            for machine, state in states.items()
-        ]
-        plans = push_plan.in_order(_with_releases(plans, request))
-        for line in push_plan.describe(plans):
-            self.cluster.say(line)
-        self._report_unlisted_nodes(plans)
-        push_plan.check(plans, directory)
-        if not request.is_plan:
-            renew_directory.write_servers(directory, written, cluster)
-            for plan in plans:
-                if plan.has_work:
-                    self._node_push(plan, plans, request.timeout_s).run()
-            self._record_bases(plans)
-            self._renew_user_data(plans)
-        return [plan for plan in plans if plan.has_work]
+        self.cluster.directory.check_files()
+        left_out = [self.cluster.machine(name) for name in request.left_out]
+        with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
+            rollout = self._plan(request)
+            self.check(rollout, is_forced=request.is_forced)
+            if not request.is_plan:
+                self.carry_out(rollout, lock, request.timeout_s, is_forced=request.is_forced)
+        return rollout.changing
 
-    def push_servers(self, left_out: Sequence[Target] = ()) -> None:
+    def push_servers(self) -> None:
         """Give the nodes `servers` and `join` of cluster.yaml, and none of its other changes.
 
-        This follows the addition of a machine, and precedes a removal. Nodes that cannot take part
-        are named, and get these settings with the next push.
+        This follows the addition of a machine. Raises as `push` does.
         """
-        directory = self.cluster.directory
-        machines = [machine for machine in self.cluster.machines if machine not in left_out]
-        answers = node_state.read_states(self.cluster, machines)
-        states = {
-            machine: state
-            for machine, state in answers.items()
-            if isinstance(state, NodeState) and state.spec
-        }
-        desired = push_plan.desired_specs(
-            directory, self.read_cluster_yaml(states), self.cluster.machines
-        )
+        with push_lock.hold(self.cluster) as lock:
+            states = node_state.answered(
+                node_state.read_states(self.cluster, self.cluster.machines)
+            )
+            written = self.read_cluster_yaml(states)
+            rollout = self.plan_servers(states, written, written)
+            try:
+                self.check(rollout)
+            except RefusedError as error:
+                if rollout.changing:
+                    raise
+                self.cluster.say(str(error))  # an older copy, which has nothing to write
+                return
+            self.carry_out(rollout, lock)
+
+    def plan_servers(
+        self,
+        states: Mapping[Target, NodeState],
+        written: Cluster,
+        cluster: Cluster,
+        leaving: Sequence[Target] = (),
+    ) -> Rollout:
+        """Show and return the plans that give these nodes `servers` and `join` of `cluster`.
+
+        Nodes that cannot take part have none, and get these settings with the next push.
+        """
+        desired = push_plan.desired_specs(self.cluster.directory, cluster, self.cluster.machines)
         plans = []
         for machine, state in states.items():
-            if not state.is_paused:
-                with contextlib.suppress(SpecError):
-                    keys = renew_directory.SERVER_KEYS
-                    plans.append(
-                        push_plan.plan_node(
-                            machine, state, desired[machine], overwrite=False, only=keys
-                        )
-                    )
+            if not state.is_node or state.is_paused:
+                continue
+            with contextlib.suppress(SpecError):
+                keys = renew_directory.SERVER_KEYS
+                plan = push_plan.plan_node(
+                    machine, state, desired[machine], overwrite=False, only=keys
+                )
+                if self._can_end_interrupted_push(plan):
+                    plans.append(plan)
+        is_lowered = any(plan.new.servers < plan.old.servers for plan in plans)
+        unlisted = self._find_unlisted_nodes(states) if is_lowered else {}
         plans = push_plan.in_order(plans)
-        changing = [plan for plan in plans if plan.has_work]
-        for line in push_plan.describe(changing):
-            self.cluster.say(line)
-        for plan in changing:
-            node_push = self._node_push(plan, plans, DEFAULT_TIMEOUT_S)
-            if plan.state.status.state == "ready":
-                node_push.run()
-            else:  # it may be waiting for servers that are gone, and are removed one by one
-                node_push.run_without_waiting()
-        self._record_bases(plans)
-        if changing:
-            self._renew_user_data(plans)
-        current = [plan.machine for plan in plans if not plan.merge.postponed]
-        behind = [machine.name for machine in machines if machine not in current]
-        if behind:
-            self.cluster.say(
-                f"{', '.join(behind)}: may lack settings of {directory.path}; see "
-                f"nodeagent push {directory.path} --plan"
-            )
+        rollout = Rollout(written, cluster, plans, unlisted, is_servers_only=True, leaving=leaving)
+        self._show(rollout.changing)
+        return rollout
+
+    def check(self, rollout: Rollout, *, is_forced: bool = False) -> None:
+        """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
+        directory = self.cluster.directory
+        push_serial.check(self.cluster, rollout.plans)
+        push_plan.check(rollout.plans, directory, is_forced=is_forced)
+        push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
+        planned = [each for plan in rollout.changing for each in plan.disruptions]
+        disruption.check(self.cluster, planned, is_forced=is_forced)
+
+    def carry_out(
+        self,
+        rollout: Rollout,
+        lock: PushLock,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        *,
+        is_forced: bool = False,
+    ) -> None:
+        """Write a rollout that has passed `check`, under the lock with which it was planned."""
+        plans = rollout.plans
+        push = push_serial.begin(self.cluster, plans, lock)
+        renew_directory.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
+        servers = [plan.machine for plan in plans if plan.is_trusted_server]
+        pushes = {
+            plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
+            for plan in plans
+        }
+        self._change_nodes(rollout, [pushes[plan.machine] for plan in rollout.changing])
+        # Record what the directory asks for on those nodes that needed no change for it.
+        outdated = [
+            plan.machine
+            for plan in plans
+            if not plan.has_work and plan.base_text != plan.state.pushed_spec
+        ]
+        self.cluster.installer.in_parallel(lambda each: pushes[each].record_base(), outdated)
+        if rollout.changing or not rollout.is_servers_only:
+            self.renew_user_data(plans)
+        if rollout.is_servers_only:
+            self._report_nodes_behind(rollout)
 
     def read_cluster_yaml(self, states: Mapping[Target, NodeState]) -> Cluster:
         """Return the settings in cluster.yaml, for which a server fills in what is left out."""
@@ -143,11 +194,52 @@ class Pusher:
                 return directory.cluster_yaml().parse_for(servers_spec)
         return directory.cluster_yaml().parse({})
 
+    def renew_user_data(self, plans: Sequence[NodePlan]) -> None:
+        """Have a server write the user-data: one without local edits, if there is one."""
+        servers = [plan for plan in plans if plan.machine.role == "server" and plan.new.is_server]
+        if not servers:  # all are paused, or have invalid specs
+            return
+        server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
+        directory = self.cluster.directory
+        renew_directory.renew_user_data(directory, self.cluster.installer, server, self.pki)
+
+    def _plan(self, request: PushRequest) -> Rollout:
+        """Read the directory and the nodes, and show what a push would change."""
+        directory = self.cluster.directory
+        states = self._keep_nodes(node_state.read_required_states(self.cluster, request.left_out))
+        written = self.read_cluster_yaml(states)
+        directory.check_settings(written, self.check_strictly)
+        cluster = self._with_listed_roles(written, states, request.left_out)
+        desired = push_plan.desired_specs(directory, cluster, self.cluster.machines)
+        unlisted = self._find_unlisted_nodes(states)
+        has_peers = len(self.cluster.machines) + len(unlisted) > 1
+        plans = []
+        for machine, state in states.items():
+            plan = self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
+            plans.append(replace(plan, has_peers=has_peers))
+        plans = push_plan.in_order(_with_releases(plans, request))
+        self._show(plans)
+        if unlisted:
+            self.cluster.say(
+                f"{', '.join(unlisted)}: not in {directory.machines_file}, and not changed; to "
+                f"list a node: nodeagent add {directory.path} NAME LOGIN"
+            )
+        return Rollout(written, cluster, plans, unlisted)
+
+    def _show(self, plans: Sequence[NodePlan]) -> None:
+        for line in push_plan.describe(plans):
+            self.cluster.say(line)
+        if any(plan.new.servers == 2 < plan.old.servers for plan in plans):
+            self.cluster.say(
+                "Warning: with two servers, the cluster loses its quorum when either one fails or "
+                "restarts. Add a third one soon."
+            )
+
     def _keep_nodes(self, states: Mapping[Target, NodeState]) -> dict[Target, NodeState]:
         """Return the states of the machines that are nodes, and name the others."""
         nodes = {}
         for machine, state in states.items():
-            if state.is_installed and state.spec:
+            if state.is_node:
                 nodes[machine] = state
             else:
                 bootstrap = f"nodeagent bootstrap {self.cluster.directory.path}"
@@ -159,11 +251,15 @@ class Pusher:
     def _with_listed_roles(
         self, cluster: Cluster, states: Mapping[Target, NodeState], left_out: Sequence[str]
     ) -> Cluster:
-        """Return the cluster with `servers` and `join` for roles that were edited in the list."""
+        """Return the cluster with `servers` and `join` for roles that were edited in the list.
+
+        `servers` is also raised to the number in the list, as after an interrupted `remove`.
+        """
         absent = [self.cluster.machine(name) for name in left_out]
         servers = [each for each in self.cluster.servers if each in states or each in absent]
         present_servers = _running_servers(states)
-        if set(present_servers) == set(servers) - set(absent):
+        has_same_roles = set(present_servers) == set(servers) - set(absent)
+        if has_same_roles and cluster.servers >= len(servers):
             return cluster
         former_servers = [machine for machine in present_servers if machine.role == "worker"]
         return renew_directory.with_servers(cluster, servers, former_servers)
@@ -181,49 +277,59 @@ class Pusher:
                 ) from error
         return push_plan.plan_node(machine, state, desired, overwrite=overwrite)
 
-    def _report_unlisted_nodes(self, plans: Sequence[NodePlan]) -> None:
-        server = next(plan.machine for plan in plans if plan.machine.role == "server")
-        names = node_state.find_unlisted_nodes(self.cluster, server)
-        if names:
-            directory = self.cluster.directory
+    def _can_end_interrupted_push(self, plan: NodePlan) -> bool:
+        """Whether `add` or `remove` can end a push that was interrupted on this node, if any was.
+
+        A node that cannot be disrupted now must not hold up the removal of a failed server.
+        """
+        if not plan.disruptions:
+            return plan.state.status.state == "ready" or not plan.state.is_drained_by_push
+        try:
+            disruption.check(self.cluster, plan.disruptions, is_forced=False)
+        except RefusedError:
+            return False
+        return True
+
+    def _find_unlisted_nodes(self, states: Mapping[Target, NodeState]) -> dict[str, str]:
+        """Return their roles by their names, from a ready server if there is one."""
+        servers = [each for each in _running_servers(states) if each.role == "server"]
+        server = max(servers, key=lambda each: states[each].status.state == "ready")
+        return node_state.find_unlisted_nodes(self.cluster, server)
+
+    def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:
+        """Go through the nodes. If that stops, say what is left."""
+        for position, node_push in enumerate(pushes):
+            plan = node_push.plan
+            is_ready = plan.state.status.state == "ready"
+            try:
+                if rollout.is_servers_only and not is_ready and not plan.disruptions:
+                    # It may be waiting for servers that are gone, and are removed one by one.
+                    node_push.run_without_waiting()
+                else:
+                    node_push.run()
+            except (NodeagentError, KeyboardInterrupt) as error:
+                if isinstance(error, KeyboardInterrupt):
+                    names = ", ".join(each.plan.machine.name for each in pushes[position:])
+                    self.cluster.say(f"Interrupted. Not done: {names}. To go on, run this again.")
+                if node_push.has_drained:
+                    self.cluster.say(node_state.describe_drained(self.cluster, plan.machine))
+                raise
+
+    def _report_nodes_behind(self, rollout: Rollout) -> None:
+        current = [plan.machine for plan in rollout.plans if not plan.merge.postponed]
+        current += rollout.leaving
+        behind = [machine.name for machine in self.cluster.machines if machine not in current]
+        if behind:
+            path = self.cluster.directory.path
             self.cluster.say(
-                f"{', '.join(names)}: not in {directory.machines_file}, and not changed; to list a "
-                f"node: nodeagent add {directory.path} NAME LOGIN"
+                f"{', '.join(behind)}: may lack settings of {path}; see "
+                f"nodeagent push {path} --plan"
             )
-
-    def _node_push(self, plan: NodePlan, plans: Sequence[NodePlan], timeout_s: float) -> NodePush:
-        servers = [each.machine for each in plans if each.is_trusted_server]
-        may_drain = len(self.cluster.machines) > 1 and not plan.state.is_classic
-        return NodePush(self.cluster, plan, servers, may_drain, timeout_s)
-
-    def _record_bases(self, plans: Sequence[NodePlan]) -> None:
-        """Record what the directory asks for on those nodes that needed no change for it."""
-        outdated = {
-            plan.machine: self._node_push(plan, plans, DEFAULT_TIMEOUT_S)
-            for plan in plans
-            if not plan.has_work and plan.base_text != plan.state.pushed_spec
-        }
-        self.cluster.installer.in_parallel(
-            lambda each: outdated[each].record_base(), list(outdated)
-        )
-
-    def _renew_user_data(self, plans: Sequence[NodePlan]) -> None:
-        """Have a server write the user-data: one without local edits, if there is one."""
-        servers = [plan for plan in plans if plan.machine.role == "server" and plan.new.is_server]
-        if not servers:  # all are paused, or have invalid specs
-            return
-        server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
-        directory = self.cluster.directory
-        renew_directory.renew_user_data(directory, self.cluster.installer, server, self.pki)
 
 
 def _running_servers(states: Mapping[Target, NodeState]) -> list[Target]:
     """Return the machines that are servers now, whatever the list says."""
-    return [
-        machine
-        for machine, state in states.items()
-        if top_level_value(state.confirmed_spec, "role") in ("server", "manager")
-    ]
+    return [machine for machine, state in states.items() if state.is_server]
 
 
 def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[NodePlan]:

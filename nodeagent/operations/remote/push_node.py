@@ -10,13 +10,13 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
 from nodeagent import paths
 from nodeagent.errors import Exit, HostError, RefusedError, Secret
 from nodeagent.machine import polling
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import renew_directory
@@ -27,10 +27,12 @@ from nodeagent.operations.provision.ssh_installer import (
     failure_cause,
     tar_archive,
 )
-from nodeagent.operations.remote import node_state
+from nodeagent.operations.remote import disruption, node_state, push_serial
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import ServiceTasks
+from nodeagent.operations.remote.push_lock import PushLock
 from nodeagent.operations.remote.push_plan import NodePlan
+from nodeagent.operations.remote.push_serial import Push
 from nodeagent.steps.records.kv_keys import KvKeys
 
 SCRIPT_TIMEOUT_S = 600.0  # longer than `nodeagent drain` waits by itself
@@ -79,17 +81,22 @@ export DEBIAN_FRONTEND=noninteractive
 apt-get -q update >/dev/null 2>&1
 apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends nftables >/dev/null
 """
-# $1 is the key of the node's drain request. A drain that the owner has asked for is left alone.
+# $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the owner has
+# asked for is not ours to end.
 DRAIN_SCRIPT = f"""{_PREAMBLE}
-if [ ! -e {paths.PUSH_DRAINED} ] && nodeagent consul kv get "$1" >/dev/null 2>&1; then exit 0; fi
-touch {paths.PUSH_DRAINED}
-sync {paths.PUSH}
-nodeagent drain
+if [ -e {paths.PUSH_DRAINED} ] || ! nodeagent consul kv get "$1" >/dev/null 2>&1; then
+    touch {paths.PUSH_DRAINED}
+    sync {paths.PUSH}
+elif [ -z "$2" ]; then
+    exit 0
+fi
+nodeagent drain $2
 """
 UNDRAIN_SCRIPT = f"""{_PREAMBLE}
-[ -e {paths.PUSH_DRAINED} ] || exit 0
-nodeagent drain --back
-rm {paths.PUSH_DRAINED}
+if [ -e {paths.PUSH_DRAINED} ]; then
+    nodeagent drain --back
+    rm {paths.PUSH_DRAINED}
+fi
 """
 # $2 is the file of the release to install, or "" for the installed one. `systemctl start` waits for
 # the restart that `install` has requested, so that any later status is that of the new agent.
@@ -108,8 +115,10 @@ else
 fi
 systemctl start {paths.AGENT_UNIT}
 """
-# The old spec goes first: together with the new base, it would look like a local edit.
-FINISH_SCRIPT = f"""{_PREAMBLE}
+# Every push ends with this on a node, so none leaves it drained. The old spec goes before the new
+# base comes: together, they would look like a local edit.
+FINISH_SCRIPT = f"""{UNDRAIN_SCRIPT}{_CHECK_UNCHANGED}
+[ ! -e changed.json ] || {{ sync changed.json; mv changed.json {paths.PUSH_CHANGED}; }}
 rm -f {paths.PUSH_OLD_SPEC}
 sync {paths.PUSH}
 rm -f {paths.PUSH_INSTALLED} {paths.PUSH_OLD_RELEASE}
@@ -117,15 +126,18 @@ rm -f {paths.PUSH_INSTALLED} {paths.PUSH_OLD_RELEASE}
 """
 
 
-@frozen_dataclass
+@dataclass
 class NodePush:
     """The push to one node."""
 
     cluster: RemoteCluster
+    lock: PushLock
+    push: Push
     plan: NodePlan
     servers: Sequence[Target]  # those that run, to ask about services and keys
-    may_drain: bool  # other nodes can take its tasks
     timeout_s: float  # for the node to be ready, and as much for the services
+    is_forced: bool  # it goes on in spite of data on the node
+    has_drained: bool = field(default=False, init=False)  # and not seen the end of that drain
 
     def run(self) -> None:
         """Return when the node is ready with its new spec, and services have their tasks again.
@@ -139,13 +151,17 @@ class NodePush:
             self._say("install the package nftables")
             self._run(NFTABLES_SCRIPT)
         self._begin()
-        if plan.restarts_engine and self.may_drain and plan.state.status.state == "ready":
+        self.has_drained = plan.state.is_drained_by_push
+        if plan.is_drained_first:
             self._drain()
         problem = self._install_new() or self._wait_ready()
-        if not problem:
+        if problem:
+            self._roll_back(problem)
+        if services:
             self._undrain()
             problem = self._wait_for_services(services)
         if problem:
+            self._prepare_second_restart(problem)
             self._roll_back(problem)
         self.record_base()
         self._say("ready")
@@ -160,7 +176,13 @@ class NodePush:
 
     def record_base(self) -> None:
         """End the push on the node, and record there what the directory has asked for."""
-        self._run(FINISH_SCRIPT, files={"pushed.yaml": self.plan.base_text})
+        changed = push_serial.changed_text(self.plan, self.push)
+        files = {"pushed.yaml": self.plan.base_text, "changed.json": changed}
+        self._finish(self.plan.new_text, files)
+
+    def _finish(self, spec_text: str, files: Mapping[str, str] | None = None) -> None:
+        self._run(FINISH_SCRIPT, node_state.spec_digest(spec_text), files=files)
+        self.has_drained = False
 
     def _begin(self) -> None:
         plan = self.plan
@@ -168,6 +190,8 @@ class NodePush:
             release = plan.release
             destination = paths.release(release.sha256)
             self.cluster.installer.upload(plan.machine, release.file, destination, release.sha256)
+        # Since the push began, tasks may have moved and servers may have failed.
+        disruption.check(self.cluster, plan.disruptions, is_forced=self.is_forced)
         files = {
             "node.yaml": plan.new_text,
             "old.yaml": plan.old_text,
@@ -185,24 +209,42 @@ class NodePush:
             )
 
     def _drain(self) -> None:
-        self._say("drain it, because its Docker Engine restarts")
         name = self.plan.machine.name
-        key = KvKeys(self.plan.old.key_prefix).drain_request(name)
-        result = self._call(DRAIN_SCRIPT, key)
+        result = self._request_drain()
         if result.exit_code == 0:
             return
         for line in (result.output + result.errors).splitlines()[-2:]:
             self._say(one_line(line[:MAX_MESSAGE_LENGTH]))
         if self.plan.state.spec == self.plan.old_text:
+            self._finish(self.plan.old_text)
+        else:  # an earlier push stays unfinished
             self._undrain()
-            self._run(FINISH_SCRIPT)
         force = f"nodeagent drain {self.cluster.directory.path} {name} --force"
         raise RefusedError(
             f"{name} could not be drained, and was not changed: correct that, or first run {force}"
         )
 
+    def _request_drain(self) -> RemoteResult:
+        self._say("drain it, because its Docker Engine restarts")
+        self.has_drained = True
+        key = KvKeys(self.plan.old.key_prefix).drain_request(self.plan.machine.name)
+        return self._call(DRAIN_SCRIPT, key, "--force" if self.is_forced else "")
+
     def _undrain(self) -> None:
         self._run(UNDRAIN_SCRIPT)
+        self.has_drained = False
+
+    def _prepare_second_restart(self, problem: str) -> None:
+        """Check and drain again, for the rollback of a node that may have tasks again."""
+        try:
+            disruption.check(self.cluster, self.plan.disruptions, is_forced=self.is_forced)
+        except RefusedError as error:
+            raise RefusedError(
+                f"the push has stopped at {self.plan.machine.name}: {problem}. It keeps its new "
+                f"spec until the next push, and is not rolled back: {error}"
+            ) from error
+        if self.plan.is_drained_first:
+            self._request_drain()  # which may fail for the very services that have no tasks
 
     def _install_new(self) -> str:
         """Install the new spec and release; return why that has failed, or ""."""
@@ -286,8 +328,7 @@ class NodePush:
                 f"the push has stopped at {name}: {problem}. After the rollback it is not ready "
                 f"either: {failure}. See {diagnose}, and then push again"
             )
-        self._undrain()
-        self._run(FINISH_SCRIPT)
+        self._finish(plan.old_text)
         restored = "spec and release" if old_release else "spec"
         raise RefusedError(
             f"the push has stopped at {name}: {problem}. It has its old {restored} back and is "
@@ -297,20 +338,32 @@ class NodePush:
     def _call(
         self, script: str, *arguments: str, files: Mapping[str, str] | None = None
     ) -> RemoteResult:
-        staged = [StagedFile(name, 0o600, text) for name, text in (files or {}).items()]
-        archive = tar_archive(staged).reveal().encode("latin-1")
-        return self.cluster.shell.call(
-            self.plan.machine.ssh, script, *arguments, stdin=archive, timeout_s=SCRIPT_TIMEOUT_S
-        )
+        self.lock.confirm()
+        return call_script(self.cluster, self.plan.machine, script, *arguments, files=files)
 
-    def _run(self, script: str, files: Mapping[str, str] | None = None) -> None:
+    def _run(self, script: str, *arguments: str, files: Mapping[str, str] | None = None) -> None:
         """As `_call`, for a script that has to succeed; raises HostError."""
-        result = self._call(script, files=files)
+        result = self._call(script, *arguments, files=files)
         if result.exit_code != 0:
             raise HostError("push to", self.plan.machine.name, failure_cause(result), "push again")
 
     def _say(self, message: str) -> None:
         self.cluster.say(f"{self.plan.machine.name}: {message}")
+
+
+def call_script(
+    cluster: RemoteCluster,
+    machine: Target,
+    script: str,
+    *arguments: str,
+    files: Mapping[str, str] | None = None,
+) -> RemoteResult:
+    """Run one of this module's scripts, with these files in its working directory."""
+    staged = [StagedFile(name, 0o600, text) for name, text in (files or {}).items()]
+    archive = tar_archive(staged).reveal().encode("latin-1")
+    return cluster.shell.call(
+        machine.ssh, script, *arguments, stdin=archive, timeout_s=SCRIPT_TIMEOUT_S
+    )
 
 
 def _has_recovered(before: ServiceTasks, now: ServiceTasks) -> bool:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 
 import yaml
@@ -23,6 +23,8 @@ from nodeagent.operations.remote.spec_merge import Difference, Merge
 from nodeagent.spec import daemon_json_merge, edit_in_place, settings, spec, worker_labels
 from nodeagent.spec.settings import Key
 from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.steps.consul import consul_versions
+from nodeagent.steps.disruption.answer import Disruption
 
 # A running cluster cannot change these.
 FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
@@ -50,11 +52,20 @@ class NodePlan:
     new_text: str
     merge: Merge
     release: Release | None = None  # None: nodeagent stays as it is
+    has_peers: bool = True  # the cluster has other nodes
 
     @property
     def has_work(self) -> bool:
         is_spec_new = self.new_text != self.state.spec
-        return is_spec_new or self.release is not None or self.state.is_push_unfinished
+        is_unfinished = self.state.is_push_unfinished or self.state.is_drained_by_push
+        return is_spec_new or self.release is not None or is_unfinished
+
+    @cached_property
+    def present(self) -> Spec:
+        """The spec that the node has now; an interrupted push may have replaced the old one."""
+        if self.state.spec == self.old_text:
+            return self.old
+        return parse_or_none(self.state.spec) or self.old
 
     @property
     def is_promotion(self) -> bool:
@@ -83,11 +94,8 @@ class NodePlan:
         """Whether the new spec restarts its Engine, or may reboot it."""
         if self.state.is_as_found:
             return False
-        present = self.old
-        with contextlib.suppress(SpecError):  # an interrupted push may have replaced the old one
-            present = spec.parse(self.state.spec, "", Spec)
-        may_reboot = self.new.kernel.memory_accounting and self.new.kernel != present.kernel
-        if may_reboot or self.new.engine.log != present.engine.log:
+        present = self.present
+        if self.may_reboot or self.new.engine.log != present.engine.log:
             return True
         options = dict(present.engine.options or {})
         new_options = dict(self.new.engine.options or {})
@@ -95,6 +103,37 @@ class NodePlan:
             return False
         is_reloadable = daemon_json_merge.is_reloadable(options, new_options, has_store=True)
         return not is_reloadable or daemon_json_merge.loses_dns_in_reload(self.state.engine_version)
+
+    @property
+    def may_reboot(self) -> bool:
+        is_new = self.new.kernel.memory_accounting and self.new.kernel != self.present.kernel
+        return is_new and not self.state.is_as_found
+
+    @property
+    def may_restart_consul(self) -> bool:
+        """Whether Consul gets another program or configuration, as it may with a new release."""
+        old, new = self.present, self.new
+        is_changed = (old.consul, old.role, old.swarm) != (new.consul, new.role, new.swarm)
+        return is_changed or self.release is not None
+
+    @property
+    def is_drained_first(self) -> bool:
+        can_drain = self.has_peers and not self.state.is_classic
+        return self.restarts_engine and can_drain and self.state.status.state == "ready"
+
+    @property
+    def disruptions(self) -> list[tuple[Target, Disruption]]:
+        """What `disruption.check` has to allow before this plan is carried out."""
+        kinds: list[Disruption] = []
+        if self.is_drained_first:
+            kinds.append("drain")
+        if self.restarts_engine:
+            kinds.append("reboot" if self.may_reboot else "restart-engine")
+        if self.present.is_server and not self.new.is_server:
+            kinds.append("demote")
+        elif self.may_restart_consul:
+            kinds.append("restart-consul")
+        return [(self.machine, kind) for kind in kinds]
 
 
 def parse_confirmed_spec(machine: Target, state: NodeState) -> Spec:
@@ -186,20 +225,15 @@ def in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
     return sorted(plans, key=rank)
 
 
-def check(plans: Sequence[NodePlan], directory: ClusterDirectory) -> None:
-    """Raise RefusedError, with the fix, if carrying out these plans could do harm."""
-    for plan in plans:
-        _check_node(plan, directory)
-    if not any(plan.has_work for plan in plans):
-        return
+def check(plans: Sequence[NodePlan], directory: ClusterDirectory, *, is_forced: bool) -> None:
+    """Raise RefusedError, with the fix, if the new specs could do harm."""
     old_count = sum(plan.old.is_server for plan in plans)
     for plan in plans:
         name = plan.machine.name
-        if plan.old.is_server and plan.state.status.state != "ready" and not plan.has_work:
-            raise RefusedError(
-                f"the server {name} is not ready ({plan.state.status.message}), so a change to "
-                f"another node could cost the quorum: correct that, or add --without {name}"
-            )
+        _check_node(plan, directory)
+        _check_consul_version(plan, directory)
+        if not is_forced:
+            _check_backups_stay(plan, directory)
         present_count = max(old_count, plan.old.servers)
         if plan.is_promotion and majority(plan.new.servers) > present_count + 1:
             raise RefusedError(
@@ -207,6 +241,43 @@ def check(plans: Sequence[NodePlan], directory: ClusterDirectory) -> None:
                 f"make at most {present_count + 1} more machines servers in "
                 f"{directory.machines_file}, push, and then change the others"
             )
+
+
+def check_server_count(
+    plans: Sequence[NodePlan], servers: Sequence[str], directory: ClusterDirectory
+) -> None:
+    """Raise RefusedError if `servers` is lowered below the number of these, which remain."""
+    for plan in plans:
+        if plan.new.servers < min(plan.old.servers, len(servers)):
+            raise RefusedError(
+                f"{directory.path} has `servers: {plan.new.servers}`, and the cluster has "
+                f"{len(servers)} ({', '.join(servers)}). If this is an older copy, update it with "
+                f"git pull; otherwise write `servers: {len(servers)}` in "
+                f"{directory.cluster_yaml().path}"
+            )
+
+
+def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
+    old = consul_versions.requested_version(plan.old.consul)
+    new = consul_versions.requested_version(plan.new.consul)
+    if old is not None and new is not None and new < old:
+        key = "archive" if plan.old.consul.runtime == "binary" else "image"
+        raise RefusedError(
+            f"{plan.machine.name} has Consul {consul_versions.format_version(old)}, whose data "
+            f"{consul_versions.format_version(new)} may not be able to read. If {directory.path} "
+            f"is an older copy, update it with git pull; otherwise set consul.{key} to "
+            f"{_format(getattr(plan.old.consul, key))} again"
+        )
+
+
+def _check_backups_stay(plan: NodePlan, directory: ClusterDirectory) -> None:
+    old, new = plan.old.backups, plan.new.backups
+    if new.size_bytes < min(old.size_bytes, plan.state.backup_bytes):
+        raise RefusedError(
+            f"{plan.machine.name} has {plan.state.backup_bytes >> 20} MiB of backups, and would "
+            f"delete some for `backups.size: {new.size}`: write {old.size} again in "
+            f"{directory.cluster_yaml().path}; or, to delete them, add --force"
+        )
 
 
 def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
@@ -257,7 +328,7 @@ def _describe_node(plan: NodePlan) -> Iterator[str]:
     if plan.old_text != plan.state.confirmed_spec:
         yield "its spec is invalid, and is replaced"
     for change in plan.merge.changes:
-        yield f"{_name(change)}: {_format(change.on_node)} -> {_format(change.in_directory)}"
+        yield describe_change(change)
     yield from _describe_consequences(plan)
     for edit in plan.merge.local_edits:
         yield (
@@ -271,11 +342,19 @@ def _describe_node(plan: NodePlan) -> Iterator[str]:
         )
 
 
+def describe_change(change: Difference) -> str:
+    return f"{_name(change)}: {_format(change.on_node)} -> {_format(change.in_directory)}"
+
+
 def _describe_consequences(plan: NodePlan) -> Iterator[str]:
     if plan.is_promotion and plan.new.is_secured:
         yield "it gets the cluster's key"
     if plan.needs_nftables:
         yield "it gets the package nftables"
+    if plan.is_drained_first:
+        yield "it is drained: its tasks move to other nodes"
+    elif plan.state.is_drained_by_push:
+        yield "its drain is ended"
     if plan.restarts_engine:
         yield "its Docker Engine restarts"
     if plan.state.is_as_found and plan.new.engine != plan.old.engine:

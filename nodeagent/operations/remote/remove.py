@@ -6,74 +6,208 @@ interruption, and the directory's list is changed last, so this does too.
 
 from __future__ import annotations
 
-from nodeagent.errors import HostError, RefusedError, WrongMachine
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from nodeagent.errors import HostError, NodeagentError, RefusedError, WrongMachine
+from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.sanitize_output import one_line
+from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import renew_directory
 from nodeagent.operations.provision.machine_list import Target
-from nodeagent.operations.remote import node_state
+from nodeagent.operations.provision.ssh_installer import failure_cause
+from nodeagent.operations.remote import disruption, node_state, push_lock, push_node, push_plan
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import NodeState
-from nodeagent.operations.remote.push import Pusher
-from nodeagent.operations.remote.uninstall import leave_and_reset
+from nodeagent.operations.remote.push import Pusher, Rollout
+from nodeagent.operations.remote.push_lock import PushLock
+from nodeagent.operations.remote.uninstall import leave_and_reset, save_keys
+from nodeagent.steps.records.kv_keys import KvKeys
 
 
-def remove_machine(pusher: Pusher, name: str, *, is_destroyed: bool, is_plan: bool) -> None:
+@frozen_dataclass
+class RemoveRequest:
+    """The arguments of one `nodeagent remove`."""
+
+    name: str
+    is_destroyed: bool = False
+    is_plan: bool = False
+    is_forced: bool = False  # go on in spite of data on the node
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+
+
+def remove_machine(pusher: Pusher, request: RemoveRequest) -> None:
     """Take a machine out of its cluster, nodeagent off it, and it off the list.
 
     Raises RefusedError where the cluster or a service would suffer, and HostError.
     """
     cluster = pusher.cluster
-    machine = cluster.machine(name)
-    answers = node_state.read_states(cluster, cluster.machines)
-    states = {each: state for each, state in answers.items() if isinstance(state, NodeState)}
+    machine = cluster.machine(request.name)
+    destroyed = [machine] if request.is_destroyed else []
+    with push_lock.hold(cluster, destroyed, is_plan=request.is_plan) as lock:
+        answers = node_state.read_states(cluster, cluster.machines)
+        _check_answers(cluster, machine, answers, is_destroyed=request.is_destroyed)
+        states = node_state.answered(answers)
+        if request.is_destroyed:
+            states.pop(machine, None)
+        cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
+        removal = _Removal(pusher, lock, request, machine, states)
+        removal.check_disruption()
+        rollout = removal.plan_fewer_servers()
+        if request.is_plan:
+            return
+        request.confirm(f"Remove {machine.name} from cluster {cluster.directory.cluster_name()}?")
+        try:
+            removal.carry_out(rollout)
+        except KeyboardInterrupt:
+            cluster.say(
+                f"Interrupted. {machine.name} is not removed yet, and may be drained. To go on, "
+                "run this again."
+            )
+            raise
+
+
+def _check_answers(
+    cluster: RemoteCluster,
+    machine: Target,
+    answers: Mapping[Target, NodeState | HostError],
+    *,
+    is_destroyed: bool,
+) -> None:
     for each, answer in answers.items():
         if isinstance(answer, WrongMachine) and not (is_destroyed and each == machine):
             raise answer
-    _check_removal(cluster, machine, answers[machine], is_destroyed=is_destroyed)
-    if is_destroyed:
-        states.pop(machine, None)
-    remaining = [each for each in cluster.machines if each != machine]
-    servers = [each for each in remaining if each.role == "server"]
-    if is_destroyed:
-        cluster.say(
-            f"{machine.name}: is taken off the list; the servers remove it from the Swarm once it "
-            "has been gone for `reaper.after`"
-        )
-    else:
-        cluster.say(
-            f"{machine.name}: its tasks move to other nodes, it leaves the cluster, and nodeagent "
-            "is removed; Docker, its images and its volumes stay"
-        )
-    if machine.role == "server":
-        cluster.say(f"servers that remain: {', '.join(server.name for server in servers)}")
-    if is_plan:
-        return
-    if machine.role == "server":  # first, or the others would wait for a majority of the old number
-        written = pusher.read_cluster_yaml(states)
-        updated = renew_directory.with_servers(written, servers, [machine])
-        renew_directory.write_servers(cluster.directory, written, updated)
-        is_member = not is_destroyed and states[machine].status.is_running
-        pusher.push_servers(left_out=() if is_member else (machine,))
-    if not is_destroyed:
-        leave_and_reset(cluster, machine, pusher.pki)
-    if machine.role == "server":
-        server = next(server for server in servers if server in states)
-        renew_directory.renew_user_data(cluster.directory, cluster.installer, server, pusher.pki)
-    cluster.directory.write_machines(remaining)
-
-
-def _check_removal(
-    cluster: RemoteCluster, machine: Target, answer: NodeState | HostError, *, is_destroyed: bool
-) -> None:
-    directory = cluster.directory
-    if cluster.servers == [machine]:
-        raise RefusedError(
-            f"{machine.name} is the only server: first add another one, or remove the whole "
-            f"cluster with nodeagent uninstall {directory.path}"
-        )
+    answer = answers[machine]
     if isinstance(answer, HostError):
         if not is_destroyed:
             cause = one_line(str(answer))
             raise RefusedError(f"{cause}; if {machine.name} is gone for good, add --destroyed")
     elif is_destroyed and answer.spec:
         raise RefusedError(f"{machine.name} answers, and is a node: leave out --destroyed")
+    elif answer.is_paused:
+        resume = machine.login.command_line("nodeagent resume")
+        raise RefusedError(f"{machine.name} is paused: run {resume}")
+    if cluster.servers == [machine]:
+        raise _only_server_error(cluster, machine)
+
+
+def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
+    return RefusedError(
+        f"{machine.name} is the only server: first add another one, or remove the whole "
+        f"cluster with nodeagent uninstall {cluster.directory.path}"
+    )
+
+
+def _describe(machine: Target, *, is_destroyed: bool) -> str:
+    if is_destroyed:
+        return (
+            f"{machine.name}: is taken off the list; the servers remove it from the Swarm once it "
+            "has been gone for `reaper.after`"
+        )
+    return (
+        f"{machine.name}: its tasks move to other nodes, it leaves the cluster, and nodeagent is "
+        "removed; Docker, its images and its volumes stay"
+    )
+
+
+@frozen_dataclass
+class _Removal:
+    """The removal of one machine, under the cluster's lock."""
+
+    pusher: Pusher
+    lock: PushLock
+    request: RemoveRequest
+    machine: Target
+    states: Mapping[Target, NodeState]  # of the machines that answer, unless destroyed
+
+    @property
+    def cluster(self) -> RemoteCluster:
+        return self.pusher.cluster
+
+    def check_disruption(self) -> None:
+        if self.machine in self.states and self.states[self.machine].is_node:
+            is_forced = self.request.is_forced
+            disruption.check(self.cluster, [(self.machine, "leave")], is_forced=is_forced)
+
+    def plan_fewer_servers(self) -> Rollout | None:
+        """Return the checked change of `servers` and `join`; None if the machine is a worker.
+
+        It counts the machines that are servers now: a role in the list may not be pushed yet.
+        """
+        machine, states = self.machine, self.states
+        if machine.role == "worker" and machine in states and not states[machine].is_server:
+            return None
+        written = self.pusher.read_cluster_yaml(states)
+        if machine not in states and not self._is_server(machine, written.join):
+            return None
+        others = [each for each in self.cluster.machines if each != machine]
+        servers = [each for each in others if self._is_server(each, written.join)]
+        if not any(server.role == "server" for server in servers):
+            raise _only_server_error(self.cluster, machine)
+        self.cluster.say(f"servers that remain: {', '.join(server.name for server in servers)}")
+        updated = renew_directory.with_servers(written, servers, [machine])
+        updated = replace(updated, servers=min(updated.servers, written.servers))
+        # The machine gets the new number, too, or `leave` would ask for a majority of the old one.
+        is_member = machine in states and states[machine].status.is_running
+        members = {each: state for each, state in states.items() if each != machine or is_member}
+        rollout = self.pusher.plan_servers(members, written, updated, leaving=[machine])
+        self.pusher.check(rollout)
+        return rollout
+
+    def _is_server(self, machine: Target, join: tuple[str, ...]) -> bool:
+        """The list or `join` has to name it: root on a worker can write any role into its spec."""
+        is_named = machine.role == "server" or machine.address in join
+        return is_named and (machine not in self.states or self.states[machine].is_server)
+
+    def carry_out(self, rollout: Rollout | None) -> None:
+        cluster = self.cluster
+        if rollout is not None:  # first, or the others would wait for a majority of the old number
+            if not self.request.is_destroyed:  # it refuses here if it would refuse later
+                save_keys(cluster, [self.machine], self.pusher.pki)
+            self.pusher.carry_out(rollout, self.lock)
+        if not self.request.is_destroyed:
+            try:
+                self._take_out()
+            except RefusedError:
+                self._undo(rollout)
+                raise
+        remaining = [each for each in cluster.machines if each != self.machine]
+        if rollout is not None:
+            self.pusher.renew_user_data(
+                [plan for plan in rollout.plans if plan.machine in remaining]
+            )
+        cluster.directory.write_machines(remaining)
+
+    def _take_out(self) -> None:
+        self.check_disruption()  # again: tasks may have moved, and servers may have failed
+        self.lock.confirm()
+        state = self.states[self.machine]
+        spec = push_plan.parse_or_none(state.spec)
+        if self.request.is_forced and spec and state.status.is_running and not state.is_classic:
+            self.cluster.say(f"{self.machine.name}: drain it, in spite of any data on it")
+            key = KvKeys(spec.key_prefix).drain_request(self.machine.name)
+            result = self._call(push_node.DRAIN_SCRIPT, key, "--force")
+            if result.exit_code != 0:  # it may have left half way; `leave` says what is missing
+                self.cluster.say(f"{self.machine.name}: {failure_cause(result)}")
+        leave_and_reset(self.cluster, self.machine, self.pusher.pki)
+
+    def _undo(self, rollout: Rollout | None) -> None:
+        """After a refusal on the machine, end our drain and raise `servers` again."""
+        cluster = self.cluster
+        try:
+            self.lock.confirm()
+            if self.request.is_forced:
+                self._call(push_node.UNDRAIN_SCRIPT)
+            states = node_state.answered(node_state.read_states(cluster, cluster.machines))
+            is_member = self.machine in states and states[self.machine].status.is_running
+            if rollout is not None and is_member:
+                cluster.say(f"{self.machine.name}: stays a server")
+                back = self.pusher.plan_servers(states, rollout.cluster, rollout.written)
+                self.pusher.check(back)
+                self.pusher.carry_out(back, self.lock)
+        except NodeagentError as error:
+            push = f"nodeagent push {cluster.directory.path}"
+            cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")
+
+    def _call(self, script: str, *arguments: str) -> RemoteResult:
+        return push_node.call_script(self.cluster, self.machine, script, *arguments)

@@ -44,6 +44,12 @@ class Merge:
     local_edits: list[Difference] = field(default_factory=list)  # these stay on the node
     conflicts: list[Difference] = field(default_factory=list)  # both sides have changed these
     postponed: list[Difference] = field(default_factory=list)  # they are outside the scope
+    adopted: list[Key] = field(default_factory=list)  # the directory now has the node's own edit
+
+    @property
+    def pushed_keys(self) -> list[Key]:
+        """The keys for which the directory asks for something new."""
+        return [*(change.key for change in self.changes), *self.adopted]
 
 
 def merge(
@@ -63,6 +69,8 @@ def merge(
     for key in dict.fromkeys((*desired, *node)):
         difference = Difference(key, node.get(key), desired.get(key))
         if difference.on_node == difference.in_directory:
+            if key in directory and node.get(key) != base.get(key):
+                result.adopted.append(key)
             continue
         is_edited_on_node = node.get(key) != base.get(key) and not overwrite
         is_edited_in_directory = desired.get(key) != base.get(key)

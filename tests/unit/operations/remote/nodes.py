@@ -1,40 +1,49 @@
-"""Nodes in memory that do what the scripts of `push` and `remove` say.
+"""Machines in memory that do what the scripts of the laptop's verbs say, and that laptop.
 
 tests/journeys/laptop runs the same scripts on real machines.
 """
 
 from __future__ import annotations
 
+import functools
 import io
 import json
 import tarfile
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
 from typing import Any, BinaryIO
 
-import yaml
-
 from nodeagent import paths
-from nodeagent.errors import Exit, LoginError
-from nodeagent.machine import records
-from nodeagent.machine.protocols import RemoteSession
+from nodeagent.errors import Exit, HostError, LoginError, Secret
 from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import (
     cloud_config,
     cluster_key,
+    machine_facts,
     machine_identity,
     ssh_installer,
 )
 from nodeagent.operations.provision.cluster_directory import ClusterDirectory
-from nodeagent.operations.provision.machine_identity import MachineIdentity
 from nodeagent.operations.provision.machine_list import Target
-from nodeagent.operations.remote import node_state, push_node, uninstall
+from nodeagent.operations.remote import (
+    disruption,
+    node_state,
+    push_lock,
+    push_node,
+    push_serial,
+    remove,
+    uninstall,
+)
+from nodeagent.operations.remote.any_machine import RUN_NODEAGENT
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import spec_digest
 from nodeagent.operations.remote.push import Pusher, PushRequest
 from nodeagent.operations.remote.push_plan import Release
-from nodeagent.spec import spec
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
+from tests.unit.operations.remote.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node
 
 CLUSTER_YAML = """\
 cluster: demo
@@ -44,8 +53,6 @@ join: [10.0.0.1]
 security: off
 consul: {image: "hashicorp/consul:1.22"}
 """
-BAD_OPTION = "no-such-bridge"  # an Engine does not start with it
-OLD_DIGEST, NEW_DIGEST = "1" * 64, "2" * 64
 
 
 class Program(PosixPath):
@@ -61,139 +68,226 @@ class Killed(BaseException):
 
 
 @dataclass
-class Node:
-    spec: str
-    pushed_spec: str
-    old_spec: str = ""
-    installed_digests: str = ""
-    release: str = OLD_DIGEST
-    old_release: str = ""
-    drained_by: str = ""  # "push" or "owner"
-    is_up: bool = True
-    is_installed: bool = True
-    breaks_with: str = BAD_OPTION  # it is blocked with this in its spec, or as its release
-    refuses_drain: bool = False
-    unknown_key: str = "never"  # its release refuses a spec with this
-    reported: dict[str, Any] = field(default_factory=dict)  # other fields of its NodeState
-    restarts: list[str] = field(default_factory=list)  # of its Engine: who had drained it
-    hostname: str = ""
-    address: str = ""
-    joined_cluster: str = "demo"  # in identity.json
-    fingerprints: tuple[str, ...] = ()  # of its keys
+class LockSession:
+    """What push_lock.LOCK_SCRIPT does; tests/contract/test_push_lock.py runs the real one."""
 
-    @property
-    def settings(self) -> dict[str, Any]:
-        return spec.dump(spec.parse(self.spec, "node.yaml", spec.Spec))
+    node: Node
+    refusal: str = ""
 
-    @property
-    def status(self) -> str:
-        is_blocked = self.breaks_with in self.spec or self.breaks_with == self.release
-        state = "blocked" if is_blocked else "ready"
-        return json.dumps({"state": state, "sentence": f"it is {state}", "is_running": True})
+    def ask(self, *, timeout_s: float) -> str:
+        assert timeout_s > 0
+        if self.refusal:
+            return self.refusal
+        if not self.node.is_up or self.node.lock_session is not self:
+            raise HostError("run a command on", self.node.hostname, "its session gives no answer")
+        return "held"
 
-    def state(self) -> str:
-        names = ("spec", "pushed_spec", "old_spec", "installed_digests", "release", "old_release")
-        version = "0.2.0" if self.release == OLD_DIGEST else "0.3.0 (build beef)"
-        return json.dumps(
-            {name: getattr(self, name) for name in (*names, "is_installed")}
-            | {"processor": "x86_64", "status_json": self.status}
-            | {"version_line": f"nodeagent {version}", **self.reported}
-        )
-
-    def identity(self) -> str:
-        record = json.dumps({"cluster": self.joined_cluster}) if self.spec else ""
-        identity = MachineIdentity(
-            self.hostname, (self.address,), self.spec, record, self.fingerprints
-        )
-        return records.dump(identity)
-
-    def install(self, text: str, release: str) -> None:
-        self.installed_digests += f"{spec_digest(text)}  -\n"
-        if yaml.safe_load(text).get("engine") != yaml.safe_load(self.spec).get("engine"):
-            self.restarts.append(self.drained_by)
-        self.spec = text
-        if release:
-            self.release = NEW_DIGEST if release == str(paths.release(NEW_DIGEST)) else OLD_DIGEST
+    def close(self) -> None:
+        if self.node.lock_session is self:
+            self.node.lock_session = None
 
 
 @dataclass
 class Shell:
-    nodes: dict[str, Node]  # by the login
-    commands_left: float = float("inf")  # before the owner's computer is killed
+    """Reaches the machines of a model, each by its host name as the login."""
+
+    model: ClusterModel
+    commands_left: float = float("inf")  # that change a machine, before the laptop is killed
+    # These are called with the machine and the script: before any, and before one that changes it.
+    before_call: Callable[[Node, str], None] = lambda _node, _script: None
+    before_change: Callable[[Node, str], None] = lambda _node, _script: None
+    strangers: dict[str, Node] = field(default_factory=dict)  # of other clusters, by the login
     installed_on: list[str] = field(default_factory=list)
     keys_sent_to: list[str] = field(default_factory=list)
+    forced_drains: list[str] = field(default_factory=list)
     user_data_from: set[str] = field(default_factory=set)
     stops_tasks_with: str = "never"  # a service has no task while a spec has this
+
+    @property
+    def nodes(self) -> dict[str, Node]:
+        return self.model.nodes
 
     def run(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> str:
         result = self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
-        assert result.exit_code == 0
+        if result.exit_code != 0:
+            raise HostError("set up", machine, result.last_line)
         return result.output
 
     def call(
         self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
     ) -> RemoteResult:
         assert timeout_s > 0
-        node = self.nodes[machine]
-        if not node.is_up:
-            raise LoginError("log in to", machine, "Connection timed out")
-        if script.startswith("nodeagent user-data"):
-            self.user_data_from.add(machine)
-        output = self._read(node, stdin.decode() if script == "python3 -" else script, arguments)
+        script = stdin.decode() if script.startswith("python3 -") else script
+        node = self._log_in(machine, script)
+        output = self._read(node, script, arguments)
         if output is not None:
             return RemoteResult(0, output, "")
         self.commands_left -= 1
         if self.commands_left < 0:
             raise Killed
-        if script in (uninstall.LEAVE_SCRIPT, uninstall.STOP_SCRIPT, ssh_installer.UPLOAD_SCRIPT):
-            return RemoteResult(0, "", "")
-        if script == push_node.NFTABLES_SCRIPT:
-            node.reported["lacks_nft"] = False
-            return RemoteResult(0, "", "")
-        if script == uninstall.RESET_SCRIPT:
-            node.spec, node.is_installed = "", False
-            return RemoteResult(0, "", "")
-        if script == push_node.INSTALL_SCRIPT:
-            self.installed_on.append(machine)
-            if "secrets.json" in _unpack(stdin):
-                self.keys_sent_to.append(machine)
-        return RemoteResult(_change(node, script, arguments, _unpack(stdin)), "", "it has failed")
-
-    def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
-        if script.startswith("nodeagent user-data"):
-            node_spec = replace(spec.parse(node.spec, "node.yaml", spec.Spec), security="off")
-            return cloud_config.render(
-                node_spec, "server" if "server" in arguments else "worker", None
-            )
-        if script.startswith("sha256sum") or script == cluster_key.READ_SCRIPT:
-            return ""
-        is_running = not any(self.stops_tasks_with in each.spec for each in self.nodes.values())
-        web = {"name": "web", "running": int(is_running), "desired": 1, "is_global": False}
-        members = [{"name": name, "state": "ready"} for name in self.nodes]
-        return {
-            machine_identity.IDENTITY_SCRIPT: node.identity(),
-            node_state.INSPECT_SCRIPT: node.state(),
-            node_state.SERVICES_SCRIPT: json.dumps({"services": {"id": web}}),
-            node_state.CLUSTER_STATUS_SCRIPT: json.dumps({"nodes": members}),
-            ssh_installer.STATUS_SCRIPT: node.status,
-            f"cat {paths.SPEC}": node.spec,
-        }.get(script)
+        self.before_change(node, script)
+        return RemoteResult(self._change(node, script, arguments, stdin), "", "it has failed")
 
     def attach(
         self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
     ) -> int:
-        raise AssertionError((machine, script, arguments, output))
+        """Run `drain` on a server, for any node."""
+        assert (script, arguments[0]) == (RUN_NODEAGENT, "drain")
+        self._log_in(machine, script)
+        node = self.nodes[arguments[-1]]
+        if not node.is_member or not self.model.has_quorum("engine"):
+            return Exit.BLOCKED
+        self.before_change(node, "drain")
+        if "--back" in arguments:
+            node.drained_by = ""
+        else:
+            self.model.drain(node, "owner")
+        assert output is not None
+        output.write(b"done\n")
+        return 0
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
+        assert script == push_lock.LOCK_SCRIPT
+        node = self._log_in(machine, script)
+        _, name, again, _ = arguments
+        if node.lock_session is not None or (again and node.lock_file not in ("", name)):
+            return LockSession(node, f"taken {node.lock_file}")
+        node.lock_session = session = LockSession(node)
+        node.lock_file = name
+        return session
 
     def known_host_key(self, machine: str) -> str:
         return f"ED25519 of {machine}"
 
-    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
-        raise AssertionError((machine, script, arguments))
-
     def is_port_reachable(self, machine: str, port: int) -> bool:
-        raise AssertionError((machine, port))
+        assert port == 2377, machine
+        return False
+
+    def _log_in(self, machine: str, script: str) -> Node:
+        node = self.strangers.get(machine) or self.nodes[machine]
+        self.before_call(node, script)
+        if not node.is_up:
+            raise LoginError("log in to", machine, "Connection timed out")
+        return node
+
+    def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
+        if script.startswith("nodeagent user-data"):
+            self.user_data_from.add(node.hostname)
+            role: Role = "server" if "server" in arguments else "worker"
+            return user_data(node.spec, role, node.secrets)
+        if script.startswith("sha256sum"):
+            return ""
+        answers: dict[str, Callable[[], str]] = {
+            machine_identity.IDENTITY_SCRIPT: node.identity,
+            machine_facts.INSPECT_SCRIPT: node.facts,
+            node_state.INSPECT_SCRIPT: node.state,
+            node_state.SERVICES_SCRIPT: self._services,
+            node_state.CLUSTER_STATUS_SCRIPT: self.model.cluster_status,
+            RUN_NODEAGENT: self.model.cluster_status,
+            disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
+            disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
+            cluster_key.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
+            ssh_installer.STATUS_SCRIPT: lambda: node.status,
+            f"cat {paths.SPEC}": lambda: node.spec,
+        }
+        return answers[script]() if script in answers else None
+
+    def _services(self) -> str:
+        is_running = not any(self.stops_tasks_with in each.spec for each in self.nodes.values())
+        web = {"name": "web", "running": int(is_running), "desired": 1, "is_global": False}
+        return json.dumps({"services": {"id": web}})
+
+    def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
+        match script:
+            case ssh_installer.UPLOAD_SCRIPT:
+                pass
+            case ssh_installer.INSTALL_SCRIPT:
+                files = {Path(name).name: text for name, text in _unpack(stdin).items()}
+                node.spec = node.pushed_spec = files["node.yaml"]
+                node.secrets = files.get("secrets.json", "")
+                node.is_member = node.is_running = node.is_installed = True
+            case push_node.NFTABLES_SCRIPT:
+                node.reported["lacks_nft"] = False
+            case push_serial.RECORD_SCRIPT:
+                node.serials_json = stdin.decode()
+            case uninstall.STOP_SCRIPT:
+                node.is_running = False
+            case uninstall.LEAVE_SCRIPT:
+                if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
+                    return Exit.BLOCKED
+                self.model.leave(node)
+            case uninstall.RESET_SCRIPT:
+                blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
+                vars(node).update(vars(blank), lock_session=node.lock_session)
+            case _:
+                return self._push(node, script, arguments, _unpack(stdin))
+        return 0
+
+    def _push(
+        self, node: Node, script: str, arguments: tuple[str, ...], files: dict[str, str]
+    ) -> int:
+        if "nodeagent drain --back" in script:
+            node.drained_by = node.drained_by.replace("push", "")
+        is_checked = f"sha256sum <{paths.SPEC}" in script
+        if is_checked and arguments[0] != spec_digest(node.spec):
+            return Exit.BLOCKED
+        match script:
+            case push_node.BEGIN_SCRIPT:
+                if arguments[1] == "validate" and node.unknown_key in files["node.yaml"]:
+                    return Exit.BAD_SPEC
+                node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
+            case push_node.INSTALL_SCRIPT:
+                self._install(node, arguments[1], files)
+            case push_node.DRAIN_SCRIPT:
+                return self._drain(node, is_forced=arguments[1] == "--force")
+            case push_node.UNDRAIN_SCRIPT:
+                pass
+            case push_node.FINISH_SCRIPT:
+                node.old_spec = node.old_release = node.installed_digests = ""
+                node.pushed_spec = files.get("pushed.yaml", node.pushed_spec)
+                node.changed_json = files.get("changed.json", node.changed_json)
+            case _:
+                raise AssertionError(script)
+        return 0
+
+    def _drain(self, node: Node, *, is_forced: bool) -> int:
+        if node.refuses_drain:
+            node.drained_by = node.drained_by or "push"
+            return Exit.BLOCKED
+        self.model.drain(node, "push")
+        if is_forced:
+            self.forced_drains.append(node.hostname)
+        return 0
+
+    def _install(self, node: Node, release_file: str, files: dict[str, str]) -> None:
+        self.installed_on.append(node.hostname)
+        if "secrets.json" in files:
+            self.keys_sent_to.append(node.hostname)
+            node.secrets = files["secrets.json"]
+        releases = {str(paths.release(digest)): digest for digest in (OLD_DIGEST, NEW_DIGEST)}
+        self.model.install(node, files["node.yaml"], releases.get(release_file, ""))
+        if not node.is_server:
+            node.secrets = secrets_for("worker", node.secrets)
+
+
+@functools.lru_cache(maxsize=16)
+def secrets_for(role: Role, servers_text: str) -> str:
+    """Return the secrets.json that a server with this one gives to a node."""
+    if role == "server" or "cluster_key" not in servers_text:
+        return servers_text
+    keys = cluster_secrets.parse(servers_text, "secrets.json", "server", PKI)
+    assert isinstance(keys, cluster_secrets.ServerSecrets)
+    cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", spec.Cluster)
+    return cloud_config.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
+
+
+@functools.lru_cache(maxsize=256)
+def user_data(servers_spec: str, role: Role, servers_secrets: str) -> str:
+    node_spec = spec.parse(servers_spec, "node.yaml", spec.Spec)
+    secrets = Secret(secrets_for(role, servers_secrets)) if servers_secrets else None
+    return cloud_config.render(node_spec, role, secrets)
 
 
 def _unpack(archive: bytes) -> dict[str, str]:
@@ -206,58 +300,67 @@ def _unpack(archive: bytes) -> dict[str, str]:
     return files
 
 
-def _change(node: Node, script: str, arguments: tuple[str, ...], files: dict[str, str]) -> int:
-    is_checked = script in (push_node.BEGIN_SCRIPT, push_node.INSTALL_SCRIPT)
-    if is_checked and arguments[0] != spec_digest(node.spec):
-        return Exit.BLOCKED
-    match script:
-        case push_node.BEGIN_SCRIPT:
-            if arguments[1] == "validate" and node.unknown_key in files["node.yaml"]:
-                return Exit.BAD_SPEC
-            node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
-        case push_node.INSTALL_SCRIPT:
-            node.install(files["node.yaml"], arguments[1])
-        case push_node.DRAIN_SCRIPT:
-            node.drained_by = node.drained_by or "push"
-            return Exit.BLOCKED if node.refuses_drain else 0
-        case push_node.UNDRAIN_SCRIPT:
-            node.drained_by = node.drained_by.replace("push", "")
-        case push_node.FINISH_SCRIPT:
-            node.old_spec = node.old_release = node.installed_digests = ""
-            node.pushed_spec = files.get("pushed.yaml", node.pushed_spec)
-        case _:
-            raise AssertionError(script)
-    return 0
+@functools.cache
+def keys_of(cluster: str) -> str:
+    """Return the secrets.json of a cluster's servers, which is the same for the same word."""
+    assert cluster
+    return cluster_secrets.dump(cluster_secrets.new(PKI, FakeClock().now())).reveal()
 
 
 class Laptop:
     """The directory `demo` of a cluster with the server alder, and the workers birch and cedar."""
 
-    def __init__(self, names: tuple[str, ...] = ("alder", "birch", "cedar")) -> None:
+    def __init__(
+        self, names: tuple[str, ...] = ("alder", "birch", "cedar"), *, is_secured: bool = False
+    ) -> None:
         self.directory = ClusterDirectory(Path("demo"), FakeFiles({}))
         self.said: list[str] = []
-        self.shell = Shell({})
+        self.model = ClusterModel()
+        self.shell = Shell(self.model)
+        self._usual = CLUSTER_YAML.replace("security: off\n", "") if is_secured else CLUSTER_YAML
+        keys = keys_of("demo") if is_secured else ""
         machines = []
         for number, name in enumerate(names, 1):
             machine = Target(name, name, f"10.0.0.{number}", "server" if number == 1 else "worker")
-            text = f"{CLUSTER_YAML}role: {machine.role}\n"
-            self.shell.nodes[name] = Node(text, text, hostname=name, address=machine.address)
+            text = f"{self._usual}role: {machine.role}\n"
+            secrets = secrets_for(machine.role, keys)
+            self.model.nodes[name] = Node(name, machine.address, text, text, secrets=secrets)
             machines.append(machine)
         self.directory.write_machines(machines)
         self.write("")
+        if is_secured:
+            self.directory.files.write(self.directory.secrets_file, keys, 0o600)
 
     def __getitem__(self, name: str) -> Node:
         return self.shell.nodes[name]
 
     def write(self, text: str, name: str = "cluster.yaml") -> None:
         """Write a file; cluster.yaml has its usual keys before this text."""
-        usual = CLUSTER_YAML if name == "cluster.yaml" else ""
+        usual = self._usual if name == "cluster.yaml" else ""
         self.directory.files.write(Path("demo", name), usual + text, 0o644)
 
+    def read(self, name: str) -> str:
+        return self.directory.files.read(Path("demo", name)) or ""
+
     def edit(self, name: str, old: str, new: str) -> None:
-        text = self.directory.files.read(Path("demo", name)) or ""
-        assert old in text
-        self.directory.files.write(Path("demo", name), text.replace(old, new), 0o644)
+        assert old in self.read(name)
+        self.directory.files.write(Path("demo", name), self.read(name).replace(old, new), 0o644)
+
+    def clone(self) -> Laptop:
+        """Return a colleague's laptop, with the files that are in git."""
+        other = Laptop(())
+        other.model, other.shell, other._usual = self.model, self.shell, self._usual
+        other.pull(self)
+        return other
+
+    def pull(self, origin: Laptop) -> None:
+        """Take the files that are in git from another copy."""
+        names = ["cluster.yaml", "machines.txt", "serial", origin.directory.fingerprints_file.name]
+        for name in (*names, *(f"nodes/{node}.yaml" for node in self.shell.nodes)):
+            if origin.read(name):
+                self.directory.files.write(Path("demo", name), origin.read(name), 0o644)
+            else:
+                self.directory.files.remove(Path("demo", name))
 
     @property
     def pusher(self) -> Pusher:
@@ -268,3 +371,6 @@ class Laptop:
     def push(self, **options: Any) -> list[str]:
         """Return the names of the nodes that were changed, in their order."""
         return [plan.machine.name for plan in self.pusher.push(PushRequest(**options))]
+
+    def remove(self, name: str, **options: Any) -> None:
+        remove.remove_machine(self.pusher, remove.RemoveRequest(name, **options))

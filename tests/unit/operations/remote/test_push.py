@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from nodeagent.errors import NodeagentError, RefusedError
-from nodeagent.operations.remote import remove
-from tests.unit.operations.remote.nodes import (
+from nodeagent.operations.remote import push_node
+from tests.unit.operations.remote.cluster_model import (
     BAD_OPTION,
     NEW_DIGEST,
-    NEW_RELEASE,
     OLD_DIGEST,
-    Killed,
-    Laptop,
+    Node,
+    Service,
 )
+from tests.unit.operations.remote.nodes import NEW_RELEASE, Killed, Laptop
 
 OPTION = "engine: {options: {shutdown-timeout: 17}}\n"
 BAD = f"engine: {{options: {{bridge: {BAD_OPTION}}}}}\n"
@@ -34,6 +36,7 @@ def test_an_option_reaches_workers_first_and_each_is_drained_for_its_restart() -
     assert laptop.said == [
         "birch, cedar, alder:",
         "  engine.options.shutdown-timeout: (default) -> 17",
+        "  it is drained: its tasks move to other nodes",
         "  its Docker Engine restarts",
     ]
     assert laptop.shell.installed_on == []
@@ -105,6 +108,7 @@ def test_the_first_node_that_fails_is_rolled_back_and_no_other_is_touched(fault:
         laptop.push(**UPGRADE)
     node = laptop["birch"]
     assert (node.spec, node.release, node.drained_by, node.old_spec) == (before, OLD_DIGEST, "", "")
+    assert node.restarts == ["push", "push"]
     assert set(laptop.shell.installed_on) == {"birch"}
 
 
@@ -152,11 +156,8 @@ def test_workers_become_servers_before_the_first_server_counts_on_them() -> None
 def test_a_worker_that_claims_to_be_a_server_gets_no_key_and_writes_no_user_data(
     *, claims_it_was_pushed: bool
 ) -> None:
-    laptop = Laptop()
-    laptop.edit("cluster.yaml", "security: off\n", "")
+    laptop = Laptop(is_secured=True)
     laptop.edit("machines.txt", "2  worker", "2  server")
-    for node in laptop.shell.nodes.values():
-        node.spec = node.pushed_spec = node.spec.replace("security: off\n", "")
     laptop.push()
     for name in ("alder", "birch"):
         laptop[name].spec += "balance: true\ndisk: {keep_free: 30%}\n"
@@ -178,10 +179,10 @@ def test_a_server_is_removed_whenever_the_command_is_killed() -> None:
         laptop.write("balance: true\n", "nodes/birch.yaml")  # which is not pushed yet
         laptop.shell.commands_left = commands
         with contextlib.suppress(Killed):
-            remove.remove_machine(laptop.pusher, "cedar", is_destroyed=False, is_plan=False)
+            laptop.remove("cedar")
             break
         laptop.shell.commands_left = float("inf")
-        remove.remove_machine(laptop.pusher, "cedar", is_destroyed=False, is_plan=False)
+        laptop.remove("cedar")
         assert [machine.name for machine in laptop.directory.machines()] == ["alder", "birch"]
         assert not laptop["cedar"].is_installed
         for node in (laptop["alder"], laptop["birch"]):
@@ -210,8 +211,8 @@ def test_two_destroyed_servers_are_removed_although_the_last_is_not_ready_in_bet
     for name, count in (("birch", 3), ("cedar", 2)):
         laptop["alder"].breaks_with = f"servers: {count}"
         with pytest.raises(RefusedError, match="add --destroyed"):
-            remove.remove_machine(laptop.pusher, name, is_destroyed=False, is_plan=False)
-        remove.remove_machine(laptop.pusher, name, is_destroyed=True, is_plan=False)
+            laptop.remove(name)
+        laptop.remove(name, is_destroyed=True)
     assert (laptop["alder"].settings["servers"], laptop["alder"].settings["join"]) == (
         *(1, ["10.0.0.1"]),
     )
@@ -220,22 +221,151 @@ def test_two_destroyed_servers_are_removed_although_the_last_is_not_ready_in_bet
 def test_the_only_server_is_removed_once_there_is_another() -> None:
     laptop = Laptop()
     with pytest.raises(RefusedError, match="first add another one"):
-        remove.remove_machine(laptop.pusher, "alder", is_destroyed=False, is_plan=False)
+        laptop.remove("alder")
     laptop.edit("machines.txt", "2  worker", "2  server")
     laptop.push()
-    remove.remove_machine(laptop.pusher, "alder", is_destroyed=False, is_plan=False)
+    laptop.remove("alder")
     assert laptop["birch"].settings["join"] == ["10.0.0.2"]
 
 
-def test_a_server_that_is_not_ready_has_to_be_left_out() -> None:
+def three_servers() -> Laptop:
     laptop = Laptop()
     promote(laptop)
     laptop.push()
-    laptop["cedar"].breaks_with = "role: server"
-    laptop.write("balance: true\n", "nodes/birch.yaml")
-    with pytest.raises(RefusedError, match="add --without cedar"):
+    laptop.shell.installed_on.clear()
+    return laptop
+
+
+@pytest.mark.parametrize("edit", ["consul", "engine", "role"])
+def test_while_a_server_is_down_no_other_one_is_restarted(edit: str) -> None:
+    laptop = three_servers()
+    laptop["cedar"].is_up = False
+    laptop.write("balance: true\n", "nodes/alder.yaml")
+    assert laptop.push(left_out=["cedar"]) == ["alder"]
+    if edit == "consul":
+        laptop.edit("cluster.yaml", "1.22", "2.0")
+    elif edit == "engine":
+        laptop.write(OPTION, "nodes/birch.yaml")
+    else:
+        laptop.edit("machines.txt", "2  server", "2  worker")
+    for is_plan in (True, False):
+        with pytest.raises(RefusedError, match=r"quorum.*start one that is down"):
+            laptop.push(left_out=["cedar"], is_plan=is_plan, is_forced=True)
+    assert laptop.shell.installed_on == ["alder"]
+    laptop["cedar"].is_up = True
+    assert "birch" in laptop.push()
+
+
+def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() -> None:
+    laptop = three_servers()
+    laptop.edit("cluster.yaml", "1.22", "2.0")
+
+    def fail(_node: Node, script: str) -> None:
+        if script == push_node.FINISH_SCRIPT:
+            laptop["cedar"].is_up = False
+
+    laptop.shell.before_change = fail
+    with pytest.raises(RefusedError, match="cedar does not answer"):
         laptop.push()
-    assert laptop.push(left_out=["cedar"]) == ["birch"]
+    assert laptop.shell.installed_on == ["alder"]
+
+
+@pytest.mark.parametrize("way_on", ["pin", "force"])
+@pytest.mark.parametrize("verb", ["push", "remove"])
+def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, way_on: str) -> None:
+    laptop = Laptop()
+    laptop.model.services.append(database := Service("db", "cedar"))
+    laptop.write(OPTION)
+    run: Callable[..., object] = laptop.push if verb == "push" else partial(laptop.remove, "cedar")
+    laptop.shell.commands_left = 0
+    for is_plan in (True, False):
+        with pytest.raises(RefusedError, match=r"(?s)node.hostname==cedar db.*add --force"):
+            run(is_plan=is_plan)
+    laptop.shell.commands_left = float("inf")
+    database.is_pinned = way_on == "pin"
+    run(is_forced=way_on == "force")
+    assert (database.node == "cedar") == database.is_pinned
+    assert ("cedar" in laptop.shell.forced_drains) == (way_on == "force")
+
+
+@pytest.mark.parametrize("refusal", ["quorum", "paused", "answer", "on-node"])
+def test_a_refused_removal_of_a_server_leaves_the_number_of_servers(refusal: str) -> None:
+    laptop = three_servers()
+    before = laptop.read("cluster.yaml")
+    laptop["cedar"].is_up = refusal != "quorum"
+    laptop["birch"].reported["is_paused"] = refusal == "paused"
+    laptop["birch"].refuses_leave = refusal == "on-node"
+
+    def confirm(_question: str) -> None:
+        if refusal == "answer":
+            raise RefusedError("no")
+
+    with pytest.raises(RefusedError):
+        laptop.remove("birch", confirm=confirm, is_forced=True)
+    assert laptop.read("cluster.yaml") == before
+    for node in laptop.shell.nodes.values():
+        assert (node.settings["servers"], len(node.settings["join"]), node.drained_by) == (3, 3, "")
+    assert bool(laptop.shell.installed_on) == (refusal == "on-node")
+
+
+def test_push_raises_the_number_of_servers_to_that_in_the_list() -> None:
+    laptop = three_servers()
+    laptop.edit("cluster.yaml", "servers: 3", "servers: 2")
+    laptop.edit("cluster.yaml", ", 10.0.0.3", "")
+    laptop["alder"].spec = laptop["alder"].spec.replace("servers: 3", "servers: 2")
+    assert laptop.push() == ["alder"]
+    assert "servers: 3" in laptop.read("cluster.yaml")
+    assert laptop["alder"].settings["servers"] == 3
+
+
+@pytest.mark.parametrize("edited", ["2", "3"])
+def test_remove_counts_the_servers_that_run_whatever_role_the_list_has(edited: str) -> None:
+    laptop = three_servers()
+    laptop.edit("machines.txt", f"{edited}  server", f"{edited}  worker")
+    laptop.remove("cedar")
+    assert (laptop["alder"].settings["servers"], laptop["birch"].is_server) == (2, True)
+    assert any(line.startswith("Warning: with two servers") for line in laptop.said)
+
+
+def interrupt_at(laptop: Laptop, last_script: str, error: type[BaseException]) -> None:
+    """Have the next command end before it runs this script on a drained node."""
+
+    def interrupt(node: Node, script: str) -> None:
+        if script == last_script and node.drained_by:
+            laptop.shell.before_change = lambda _node, _script: None
+            raise error
+
+    laptop.shell.before_change = interrupt
+
+
+def test_ctrl_c_says_what_is_left() -> None:
+    laptop = Laptop()
+    laptop.write(OPTION)
+    interrupt_at(laptop, push_node.INSTALL_SCRIPT, KeyboardInterrupt)
+    with pytest.raises(KeyboardInterrupt):
+        laptop.push()
+    assert "Not done: birch, cedar, alder" in laptop.said[-2]
+    assert re.fullmatch(r"birch: is drained .*: nodeagent push demo", laptop.said[-1])
+
+
+@pytest.mark.parametrize("next_verb", ["push", "add", "push-after-old-release"])
+def test_the_next_verb_names_a_drained_node_and_ends_the_drain(next_verb: str) -> None:
+    laptop = Laptop()
+    laptop.write(OPTION)
+    interrupt_at(laptop, push_node.UNDRAIN_SCRIPT, Killed)
+    with pytest.raises(Killed):
+        laptop.push()
+    laptop.said.clear()
+    if next_verb == "push-after-old-release":  # whose `add` has ended the push, but not the drain
+        birch = laptop["birch"]
+        birch.spec, birch.old_spec = birch.old_spec, ""
+        laptop.write("")
+    if next_verb == "add":
+        laptop.pusher.push_servers()
+    else:
+        laptop.push()
+    assert laptop.said[0].startswith("birch: is drained")
+    assert (laptop["birch"].drained_by, laptop["birch"].old_spec) == ("", "")
 
 
 def test_many_workers_become_servers_in_two_pushes() -> None:
@@ -279,6 +409,11 @@ def setting(node: str, **values: object) -> Action:
 
 def conflict(laptop: Laptop) -> None:
     laptop["birch"].spec += "engine: {options: {shutdown-timeout: 5}}\n"
+
+
+def shrink_backups(laptop: Laptop) -> None:
+    laptop["birch"].reported["backup_bytes"] = 300 << 20
+    laptop.write(f"{OPTION}backups: {{size: 20m}}\n")
 
 
 def nothing(_laptop: Laptop) -> None:
@@ -331,6 +466,19 @@ REFUSALS: dict[str, tuple[Action, str, Action, dict[str, Any]]] = {
         setting("birch", refuses_drain=False, drained_by="owner"),
         {},
     ),
+    "older-consul": (
+        lambda laptop: laptop.edit("cluster.yaml", "1.22", "1.21"),
+        "set consul.image to hashicorp/consul:1.22 again",
+        lambda laptop: laptop.edit("cluster.yaml", "1.21", "1.22"),
+        {},
+    ),
+    "backups-kept": (
+        shrink_backups,
+        "write 1g again in demo/cluster.yaml",
+        lambda laptop: laptop.edit("cluster.yaml", "20m", "1g"),
+        {},
+    ),
+    "backups-deleted": (shrink_backups, "add --force", nothing, {"is_forced": True}),
     "file-of-no-node": (
         lambda laptop: laptop.write("balance: true", "nodes/birch.yml"),
         "call it NAME.yaml",
