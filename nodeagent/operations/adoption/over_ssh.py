@@ -53,6 +53,7 @@ class Adopter:
         Raises RefusedError if these machines are not all in one Swarm, or none of them is a
         manager.
         """
+        self.ssh.shell.add_targets(given_targets)
         answers = self.ssh.installer.in_parallel(self._inspect, given_targets)
         by_id: dict[str, tuple[Target, SwarmMachineFacts]] = {}
         for target, answer in zip(given_targets, answers, strict=True):
@@ -74,6 +75,9 @@ class Adopter:
         if not finds_others:
             others = []
         logins = [_login_target(node, given_targets[0]) for node in others]
+        self.ssh.shell.add_targets(
+            each for each in logins if machine_list.LOGIN.fullmatch(each.ssh)
+        )
         for node, login, answer in zip(
             others, logins, self.ssh.installer.in_parallel(self._inspect, logins), strict=True
         ):
@@ -92,7 +96,6 @@ class Adopter:
         # The address may come from a manager, which can report anything.
         if not machine_list.LOGIN.fullmatch(target.ssh):
             return LoginError("log in to", target.name, "it has no address")
-        self.ssh.shell.use_names([target])
         try:
             files = (str(paths.CLOUD_INIT_SCRIPT), str(paths.ADOPTED))
             return inspect_machine.parse_facts(

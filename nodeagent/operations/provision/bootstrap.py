@@ -106,7 +106,7 @@ class Bootstrap:
         one cannot be reached or does not become ready.
         """
         self.directory.check_own_cloud_config()
-        self.shell.use_names(request.targets)
+        self.shell.add_targets(request.targets)
         facts = self.installer.inspect_all(request.targets)
         requested_names = set(facts)
         targets = (*self._find_listed_nodes(request, facts), *request.targets)

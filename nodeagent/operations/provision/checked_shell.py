@@ -46,7 +46,7 @@ class CheckedShell:
         self._directory = directory
         self._say = say
         self._accepts_new_machines = accepts_new_machines
-        self._names: dict[str, str] = {}  # these three by the login
+        self._targets: dict[str, Target] = {}  # these three by the login
         self._identities: dict[str, MachineIdentity] = {}
         self._login_locks: dict[str, threading.Lock] = {}
         self._new_machines: set[str] = set()  # their logins; they may have become nodes since
@@ -84,9 +84,9 @@ class CheckedShell:
     def is_port_reachable(self, machine: str, port: int) -> bool:
         return self._client.is_port_reachable(machine, port)
 
-    def use_names(self, targets: Iterable[Target]) -> None:
-        """Call these machines, which the list may not have yet, by their names in messages."""
-        self._names |= {target.ssh: target.name for target in targets}
+    def add_targets(self, targets: Iterable[Target]) -> None:
+        """Tell it of machines that the list may lack: for their names, and to ask for the CA."""
+        self._targets = self._targets | {target.ssh: target for target in targets}
 
     @property
     def _known(self) -> Fingerprints:
@@ -141,7 +141,9 @@ class CheckedShell:
         return [line for line in self._listed if line.login[1:] == Login.parse(login)[1:]]
 
     def _name(self, login: str) -> str:
-        return self._names.get(login) or next((line.name for line in self._lines(login)), login)
+        if login in self._targets:
+            return self._targets[login].name
+        return next((line.name for line in self._lines(login)), login)
 
     # -- judging
 
@@ -172,7 +174,10 @@ class CheckedShell:
         others = identity.clusters - {self._cluster_name}
         if others and self._cluster_name:
             problem = f"is a node of cluster {min(others)}, not of {self._cluster_name}"
-            raise self._foreign(login, problem, f", or `cluster` in {self._cluster_yaml_path}")
+            if not self._lines(login):
+                raise self._foreign(login, problem)
+            places = f"{self._directory.machines_file}, or `cluster` in {self._cluster_yaml_path}"
+            raise WrongMachine(self._name(login), problem, f"correct its line in {places}")
 
     def _is_machine_of(self, line: Target, identity: MachineIdentity) -> bool:
         """Whether a line means this machine: by its name, or by its address if it was renamed."""
@@ -217,8 +222,11 @@ class CheckedShell:
         with self._asking_servers:
             if self._has_asked_servers:
                 return
-            for server in self._listed:
-                if server.role == "server" and not self._learned:
+            servers = [line for line in self._listed if line.role == "server"]
+            # In a list of the owner's, a server need not be called one.
+            servers += sorted(self._targets.values(), key=lambda target: target.role)
+            for server in servers:
+                if not self._learned:
                     with contextlib.suppress(HostError):
                         identity = self._identity(server.ssh)
                         self._check_names(server.ssh, identity)
@@ -234,21 +242,19 @@ class CheckedShell:
     def _other_keys(self, login: str, *, is_worker: bool) -> WrongMachine:
         source = self._directory.fingerprints_source() if self._recorded else self._learned_from
         problem = f"is a node of another cluster of this name: its keys are not those of {source}"
-        if self._recorded and not self._learned and not is_worker:
-            command = self._directory.command_to_forget_keys()
-            return self._foreign(
-                login, problem, f"; or, if the cluster was created anew: {command}"
-            )
+        other_fixes = []
         if is_worker:
-            advice = "; or, if it has missed `secrets rotate ca`, give it the new keys"
-            return self._foreign(login, problem, advice)
-        return self._foreign(login, problem)
+            other_fixes.append("if it has missed `secrets rotate ca`, give it the new keys")
+        if not self._learned:  # no server has the directory's key
+            command = self._directory.command_to_forget_keys()
+            other_fixes.append(f"if the cluster was created anew: {command}")
+        return self._foreign(login, problem, *other_fixes)
 
-    def _foreign(self, login: str, problem: str, other_fix: str = "") -> WrongMachine:
-        fix = f"correct its line in {self._directory.machines_file}{other_fix}"
+    def _foreign(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
+        fix = f"correct its line in {self._directory.machines_file}"
         if not self._lines(login):
             fix = (
                 "take it out of the list, or out of that cluster (nodeagent leave, then nodeagent "
                 "reset there)"
             )
-        return WrongMachine(self._name(login), problem, fix)
+        return WrongMachine(self._name(login), problem, "; or, ".join([fix, *other_fixes]))

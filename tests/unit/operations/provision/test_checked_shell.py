@@ -127,6 +127,15 @@ def test_a_rotated_ca_is_learned_from_a_server_with_the_key(files: dict[str, str
     assert client.reached == ["b"]
 
 
+def test_a_directory_without_a_list_learns_a_rotated_ca_from_the_named_machines() -> None:
+    server = replace(ALDER, fingerprints=keys("new", "key"))
+    client = Client({"a": server, "b": replace(BIRCH, fingerprints=keys("new"))})
+    shell = shell_for(client, SECRETS | {"machines.txt": ""})
+    shell.add_targets([Target("birch", "b", "", "worker"), Target("alder", "a", "", "worker")])
+    shell.call("b", "true", timeout_s=1)
+    assert client.reached == ["b"]
+
+
 def test_a_directory_without_security_reaches_no_node_with_keys() -> None:
     shell = shell_for(Client({"a": ALDER}), {"cluster.yaml": "cluster: demo\nsecurity: off"})
     with pytest.raises(WrongMachine, match="has keys"):
