@@ -135,6 +135,7 @@ ADOPTED = STATE / "adopted.json"  # its Engine was already in a Swarm: steps/nod
 BAKED = STATE / "baked.yaml"
 RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
 BACKUPS = STATE / "backups"  # of the whole cluster: see features/backups/retention.py
+BACKUP_STATE = STATE / "backup-state.json"  # see features/backups/saved_state.py
 BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free

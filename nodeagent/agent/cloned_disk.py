@@ -57,6 +57,7 @@ _IN_STATE = (  # below paths.STATE
     paths.TIMELINE,
     paths.SNAPSHOTS,
     paths.RESTORING,
+    paths.BACKUP_STATE,
     paths.UPDATES,
     paths.UPDATE_SLOT,
     paths.UPDATE_REQUESTED,

@@ -7,7 +7,7 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from nodeagent.features.backups.listing import BackupListing
     from nodeagent.features.backups.restore_source import RestoreSource
     from nodeagent.operations.remote.cluster import RemoteCluster
+    from nodeagent.steps.records.backup_records import MissingVolume
 
 NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
 RETRY_S = 0.2
@@ -123,6 +124,8 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
     if words:
         server, _ = find_server(cluster)
         say_output(cluster, server, run_verb(cluster, server, "backup", *words))
+        if arguments.now:
+            _say_missing_volumes(backups.read_missing_volumes(cluster))
         return
     machine, listed = backups.read_listing(cluster)
     if not arguments.json:
@@ -139,6 +142,7 @@ def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
     path = backups.download(cluster, name, directory, receive_file)
     print(path, flush=True)
     print(cluster_key.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
+    _say_missing_volumes(backups.read_missing_volumes(cluster))
 
 
 def local_backup_job() -> BackupJob:
@@ -156,7 +160,7 @@ def local_backup_job() -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.features.backups import retention
+    from nodeagent.features.backups import missing_volumes, retention
     from nodeagent.machine import polling
 
     job = local_backup_job()
@@ -167,11 +171,20 @@ def _take_now() -> None:
             taken = job.take() if is_ours else None
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
+                _say_missing_volumes(missing_volumes.in_swarm(job.host))
                 failures = job.send().failures
                 for command in failures.keys() & {retention.BEFORE_COMMAND, retention.SEND_COMMAND}:
                     raise HostError("run", command, failures[command].error)
                 return
     raise HostError("take", "a backup", "a server is still at work on another one")
+
+
+def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
+    """Say it on stderr, since scripts take a backup's path from stdout."""
+    from nodeagent.features.backups import missing_volumes
+
+    if sentence := missing_volumes.sentence(volumes):
+        _print_wrapped([sentence], sys.stderr)
 
 
 def _print_list(listed: BackupListing, *, is_json: bool) -> None:
@@ -211,7 +224,7 @@ def _parse_object(text: str) -> tuple[str, str]:
 
 
 def _restore_object(arguments: argparse.Namespace) -> None:
-    from nodeagent.features.backups import restore_object
+    from nodeagent.features.backups import contents, restore_object
 
     kind, name = _parse_object(arguments.restore_object)
     job = local_backup_job()
@@ -220,6 +233,8 @@ def _restore_object(arguments: argparse.Namespace) -> None:
     for backup in _readable_backups(arguments):
         if name in backup.objects_by_name(kind) or arguments.file is not None:
             restore_object.create_from_backup(kind, name, backup, job.tools, print)
+            if kind == "service":
+                _print_wrapped(contents.describe_volumes([backup.objects_by_name(kind)[name]]))
             return
     raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
 

@@ -42,7 +42,8 @@ EXIT_CODES: Mapping[Outcome, Exit] = {
     "warn": Exit.WARNINGS,
     "incomplete": Exit.INCOMPLETE,
 }
-ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside")  # the checks whose notes are shown without --all
+# The checks whose notes are shown without --all.
+ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "swarm.backups")
 INDENT = " " * 6  # of the lines below a finding's heading
 MAX_SHOWN = 3  # findings without --all, and skipped checks that are named
 # The SGR code (console_codes(4)) of each outcome or status.

@@ -19,7 +19,7 @@ from typing import Any
 from nodeagent import paths
 from nodeagent.agent.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
 from nodeagent.errors import HostError
-from nodeagent.features.backups import status_text
+from nodeagent.features.backups import missing_volumes, status_text
 from nodeagent.machine.model import NODE_SERVICE, RESERVED_SERVICE_NAMES, JsonObject, service_id
 from nodeagent.machine.probe_protocol import Probes
 from nodeagent.machine.sanitize_output import one_line, one_line_each
@@ -86,8 +86,9 @@ def _backup_summary(probes: Probes) -> JsonObject | None:
         return None
     if summary is None:
         return None
+    message = status_text.message(summary, probes.clock()["now"])
     return {
-        "sentence": status_text.message(summary, probes.clock()["now"]),
+        "sentence": "; ".join(filter(None, (message, missing_volumes.sentence(summary.volumes)))),
         "taken_at": summary.taken_at or None,
         "sent_at": summary.sent_at or None,
     }

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent.diagnose.facts.common import BACKUPS, CLOCK, SPEC, STATUS
-from nodeagent.diagnose.findings import Check, Facts, Finding, warning
-from nodeagent.features.backups import retention, status_text
+from nodeagent.diagnose.findings import Check, Facts, Finding, note, warning
+from nodeagent.features.backups import missing_volumes, retention, status_text
 from nodeagent.steps.records.backup_records import BackupSummary
 
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:
-    """Find backups that are overdue, not sent or incomplete.
+    """Find backups that are overdue, not sent, incomplete or about to be deleted.
 
     Only a ready node learns of new backups, and only a server can do something about them.
     """
@@ -21,9 +21,17 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
     if facts[STATUS].get("state") != "ready":
         return
     now = facts[CLOCK]["now"]
+    yield from _check_last_backup(summary, now)
+    if summary.expiring:
+        yield warning(cause=status_text.describe_expiring(summary, now), is_persistent=True)
+    if summary.volumes:
+        yield note(cause=missing_volumes.sentence(summary.volumes))
+
+
+def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
     is_unsent &= status_text.is_overdue(summary, summary.sent_at, now)
-    if status_text.is_overdue(summary, summary.since, now) or (summary.error and is_unsent):
+    if status_text.is_backup_overdue(summary, now) or (summary.error and is_unsent):
         cause = f"backups: {status_text.message(summary, now)}"
     elif retention.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"

@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import field
 from pathlib import Path
 
 from nodeagent.errors import RefusedError
+from nodeagent.features.backups import missing_volumes
 from nodeagent.machine import json_text, records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
+from nodeagent.machine.swarm_services import SwarmService
 from nodeagent.machine.swarm_store import SwarmStore
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 from nodeagent.steps.records.backup_records import FormerNode
@@ -116,7 +118,7 @@ def format_time(at: float) -> str:
 
 
 def describe(backup: Backup) -> Iterator[str]:
-    """Yield lines that say when a backup was taken, and what it has of each kind."""
+    """Yield lines that say when a backup was taken, what it has of each kind, and what not."""
     manifest = backup.manifest
     yield f"backup of cluster {manifest.cluster}, from {format_time(manifest.taken_at)}"
     versions = f"nodeagent {manifest.nodeagent}, Engine {manifest.engine}, Consul {manifest.consul}"
@@ -133,3 +135,12 @@ def describe(backup: Backup) -> Iterator[str]:
             shown_names.append("…")
         if names:
             yield f"{len(names)} {kind}{'s' if len(names) > 1 else ''}: {', '.join(shown_names)}"
+    yield from describe_volumes(backup.objects_by_name("service").values())
+
+
+def describe_volumes(services: Iterable[JsonObject]) -> Iterator[str]:
+    """Yield a line that says what a restore of these services of a backup lacks, if anything."""
+    volumes = missing_volumes.of_services(map(SwarmService.from_api, services))
+    if volumes:
+        consequence = "on new machines, these services start with empty volumes"
+        yield f"{missing_volumes.sentence(volumes)}; {consequence}"

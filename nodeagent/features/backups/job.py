@@ -17,7 +17,7 @@ from pathlib import Path
 from nodeagent import paths
 from nodeagent.converge.changes import fetch_from_servers
 from nodeagent.errors import HostError
-from nodeagent.features.backups import create, retention, shared_index
+from nodeagent.features.backups import create, retention, saved_state, shared_index
 from nodeagent.machine import records
 from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
@@ -190,7 +190,8 @@ class BackupJob:
         # A backup from the future was taken with a wrong clock, and must not displace today's.
         names = [name for name in names if (retention.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S]
         sizes = {name: self.tools.size(paths.BACKUPS / name) for name in names}
-        for name in sizes.keys() - retention.retained(sizes, self.spec.backups.size_bytes):
+        state = saved_state.current(self.spec.backups, self.read_index(), self.host.files, now)
+        for name in sizes.keys() - retention.retained(sizes, state.max_bytes):
             self.host.files.remove(paths.BACKUPS / name)
 
     @contextlib.contextmanager

@@ -9,12 +9,12 @@ from typing import Annotated
 
 from nodeagent import paths
 from nodeagent.errors import HostError
-from nodeagent.features.backups import retention, status_text
+from nodeagent.features.backups import missing_volumes, retention, saved_state, status_text
 from nodeagent.features.backups.job import BackupJob
 from nodeagent.features.backups.timer import summarise
 from nodeagent.machine import records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.steps.records.backup_records import BackupIndex
+from nodeagent.steps.records.backup_records import BackupIndex, MissingVolume
 
 
 @frozen_dataclass
@@ -37,6 +37,8 @@ class BackupListing:
     # The workers that have copies, in addition to all servers.
     replica_holders: Annotated[list[str], records.Key("keepers")]
     failures: dict[str, str]
+    # None: the node cannot list the services, or has a release without this key.
+    volumes: Annotated[tuple[MissingVolume, ...] | None, records.Key("not_backed_up")] = None
 
 
 def read(job: BackupJob) -> BackupListing:
@@ -49,7 +51,8 @@ def read(job: BackupJob) -> BackupListing:
     message = "Consul does not answer, so these are only this node's"
     with contextlib.suppress(HostError):
         index = job.read_index()
-        summary = replace(summarise(job.spec, index, None, now), error="")
+        state = saved_state.current(job.spec.backups, index, job.host.files, now)
+        summary = replace(summarise(job.spec, index, None, state), error="")
         message = status_text.message(summary, now)
     local_names = retention.backup_names(job.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}
@@ -61,7 +64,8 @@ def read(job: BackupJob) -> BackupListing:
             ListedBackup(name, retention.taken_at(name) or 0.0, size, name in local_names, is_sent)
         )
     failures = {name: failure.error for name, failure in index.failures.items()}
-    return BackupListing(message, backups, list(index.replica_holders), failures)
+    volumes = missing_volumes.in_swarm(job.host)
+    return BackupListing(message, backups, list(index.replica_holders), failures, volumes)
 
 
 def lines(listing: BackupListing) -> Iterator[str]:
@@ -77,3 +81,5 @@ def lines(listing: BackupListing) -> Iterator[str]:
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
     for name, failure in listing.failures.items():
         yield f"{name}: {failure}"
+    if volumes := missing_volumes.sentence(listing.volumes):
+        yield volumes

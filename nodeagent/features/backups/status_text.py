@@ -19,9 +19,18 @@ def message(summary: BackupSummary, now: float) -> str:
         )
     if summary.error:
         text += f"; {summary.error}: sudo nodeagent backup"
+    if summary.expiring:
+        text += f"; {describe_expiring(summary, now)}"
     if summary.unassigned:
         text += f"; restored, and no new machine has the labels of {summary.unassigned} yet"
     return text
+
+
+def describe_expiring(summary: BackupSummary, now: float) -> str:
+    """Say what a smaller `backups.size` is going to delete, and how to prevent that."""
+    backups = "1 backup" if summary.expiring == 1 else f"{summary.expiring} backups"
+    left = format_duration(max(summary.expires_at - now, 0))
+    return f"the smaller backups.size deletes {backups} in {left}, unless you raise it again"
 
 
 def _describe_sending(summary: BackupSummary, now: float) -> str:
@@ -37,6 +46,13 @@ def _describe_sending(summary: BackupSummary, now: float) -> str:
 
 def _age(at: float, now: float) -> str:
     return format_duration(max(now - at, 0))
+
+
+def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
+    """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
+    if not summary.taken_at:
+        return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
+    return is_overdue(summary, summary.taken_at, now)
 
 
 def is_overdue(summary: BackupSummary, at: float, now: float) -> bool:

@@ -6,11 +6,14 @@ The agent itself only reads the backup index once in a full round, and writes a 
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from nodeagent import paths
 from nodeagent.converge.background_job import BackgroundJob
 from nodeagent.converge.changes import StartTransientUnit
 from nodeagent.converge.cycle import Cycle
-from nodeagent.features.backups import retention, shared_index
+from nodeagent.features.backups import missing_volumes, retention, saved_state, shared_index
+from nodeagent.features.backups.saved_state import BackupState
 from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
@@ -37,28 +40,31 @@ class BackupTimer:
         self.host = host
         self._backup_job = BackgroundJob(host, BACKUP, retention.RETRY_S)
         self._restore_job = BackgroundJob(host, wait_for_restore.START_RESTORE)
-        self._ready_since: float | None = None  # in s since 1970
+        self._has_summary = False
         self._started_for: tuple[str, BackupIndex] | None = None  # the task and the index
 
     def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
         """Write the summary, and start the backup job or the restore job if one has work."""
         if not (cycle.is_ready or cycle.paused):
             return
-        if cycle.is_partial and self._ready_since is not None:
+        if cycle.is_partial and self._has_summary:
             return  # a change of the index causes a full round
         host = self.host
         now = host.clock.now()
-        self._ready_since = self._ready_since or now
         keys = KvKeys(spec.key_prefix)
         entries = host.consul.get(keys.backups)
         index_entry = entries.get(keys.backup_index, ABSENT)
         index = shared_index.without_errors(BackupIndex.parse(index_entry.value))
         restored = RestoreRecord.parse(entries.get(keys.restored, ABSENT).value)
-        summary = records.dump(summarise(spec, index, restored, self._ready_since))
+        state = saved_state.current(spec.backups, index, host.files, now)
+        volumes = missing_volumes.in_swarm(host) if spec.is_server else None
+        summary = records.dump(replace(summarise(spec, index, restored, state), volumes=volumes))
         if summary != host.files.read(paths.BACKUP_SUMMARY):
             host.files.write(paths.BACKUP_SUMMARY, summary, 0o644)
+        self._has_summary = True
         if cycle.paused:
             return
+        saved_state.save(state, host.files)
         shared_index.withhold_errors(spec, host, index_entry)
         if spec.is_server and restored and restored.unassigned:
             is_ours = (
@@ -67,14 +73,14 @@ class BackupTimer:
             )
             if is_ours:  # the job may have ended, for example with a reboot
                 self._restore_job.start()
-        task = self._due_task(spec, index, now, now - self._ready_since)
+        task = self._due_task(spec, index, now, now - state.waiting_since)
         if task and self._backup_job.start(is_urgent=(task, index) != self._started_for):
             self._started_for = (task, index)
 
-    def _due_task(self, spec: NodeSpec, index: BackupIndex, now: float, ready_s: float) -> str:
+    def _due_task(self, spec: NodeSpec, index: BackupIndex, now: float, waited_s: float) -> str:
         """Return the name of the task that is due; "" if there is none."""
         node = self.host.network.hostname()
-        is_too_early = not index.taken_at and ready_s < min(
+        is_too_early = not index.taken_at and waited_s < min(
             FIRST_BACKUP_DELAY_S, spec.backups.every_s
         )
         if retention.is_backup_due(spec, node, index, now) and not is_too_early:
@@ -93,7 +99,7 @@ class BackupTimer:
 
 
 def summarise(
-    spec: NodeSpec, index: BackupIndex, restored: RestoreRecord | None, ready_since: float
+    spec: NodeSpec, index: BackupIndex, restored: RestoreRecord | None, state: BackupState
 ) -> BackupSummary:
     """Return what any user of this node may know about the backups."""
     unassigned = []
@@ -103,15 +109,20 @@ def summarise(
         ]
         if pairs:
             unassigned.append(f"{node.name} ({', '.join(pairs)})")
+    sizes = {backup.name: backup.size for backup in index.backups}
+    kept_now = retention.retained(sizes, state.max_bytes)
+    expiring = kept_now - retention.retained(sizes, spec.backups.size_bytes)
     return BackupSummary(
         every_s=spec.backups.every_s,
-        since=index.taken_at or ready_since,
+        since=index.taken_at or state.waiting_since,
         taken_at=index.taken_at,
         sent_at=index.sent_at,
         tried_at=max([index.taken_at, *(failure.at for failure in index.failures.values())]),
         has_command=spec.backups.send is not None,
         error=", ".join(map(_describe_failure, sorted(index.failures))),
         unassigned=", ".join(unassigned),
+        expiring=len(expiring),
+        expires_at=state.lowered_at + saved_state.SMALLER_SIZE_DELAY_S if expiring else 0.0,
     )
 
 

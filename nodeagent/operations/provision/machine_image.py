@@ -175,6 +175,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.TRAITS_PUBLISHED,
             paths.PAUSED,
             paths.RESTORING,
+            paths.BACKUP_STATE,
             paths.DNS_ENVIRONMENT,
             paths.OWN_MTU,
             paths.CLUSTER_MTU,

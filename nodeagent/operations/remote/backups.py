@@ -25,6 +25,7 @@ from nodeagent.operations.remote.any_machine import (
 )
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.status import find_server
+from nodeagent.steps.records.backup_records import MissingVolume
 
 HAS_FILE = 'test -f "$1"'
 PRINT_FILE = 'exec cat "$1"'
@@ -44,6 +45,14 @@ def read_listing(cluster: RemoteCluster) -> tuple[Target, BackupListing]:
         machines = servers_first(cluster.machines)
     parse = partial(records.from_json, BackupListing)
     return first_answer(partial(query_json, cluster, words=("backup",), parse=parse), machines)
+
+
+def read_missing_volumes(cluster: RemoteCluster) -> tuple[MissingVolume, ...] | None:
+    """Return the volumes that are in no backup; None if no machine can tell."""
+    try:
+        return read_listing(cluster)[1].volumes
+    except HostError:
+        return None
 
 
 def listed_name(cluster: RemoteCluster, file: Path) -> str:

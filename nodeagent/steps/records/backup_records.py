@@ -106,6 +106,15 @@ class RestoreRecord:
 
 
 @frozen_dataclass
+class MissingVolume:
+    """A mount of a service whose data is in no backup; the fields are keys of `backup --json`."""
+
+    service: str
+    kind: str  # volume | bind
+    source: str  # the volume's name, or the path on the node
+
+
+@frozen_dataclass
 class BackupSummary:
     """The state of the backups as this node last read it (paths.BACKUP_SUMMARY); world-readable."""
 
@@ -119,6 +128,9 @@ class BackupSummary:
     error: Annotated[str, Key("trouble")] = ""
     # The former nodes whose labels no new machine has yet, as text.
     unassigned: Annotated[str, Key("vacant")] = ""
+    expiring: int = 0  # the number of backups that a smaller `backups.size` is going to delete
+    expires_at: Seconds = 0.0
+    volumes: tuple[MissingVolume, ...] | None = None  # None: this node cannot list the services
 
     @classmethod
     def parse(cls, text: str | None) -> BackupSummary | None:

@@ -36,15 +36,24 @@ def test_commands_that_fail_are_told_of_and_cost_no_backup(site: Site) -> None:
     server = site["server1"]
     before = "echo half >shop.sql; test -e /root/well || { echo no database; exit 3; }"
     ask_for(site, before=before, send="test -e /root/well")
+    notes = f"--replicas 0 --name notes --mount src=kept,dst=/data {cluster.BOX_IMAGE}"
+    server.sh(f"docker service create -d --no-resolve-image --endpoint-mode dnsrr {notes}")
     failed = server.run("nodeagent", "backup", "--now", check=False, timeout_s=60)
     assert failed.returncode == 6
+    volumes = "volumes are in no backup: kept of notes"
+    assert volumes in failed.stderr
+    assert f"{volumes}; on new machines" in server.sh(f"nodeagent backup {failed.stdout.strip()}")
     assert opened(cluster.inside(server, failed.stdout.strip())).files == []
     assert listed(server)["failures"] == {
         "backups.before": "exit code 3: no database",
         "backups.send": "exit code 1",
     }
     wait_said(site["worker1"], "nodeagent status --cluster", "backups.send has failed")
+    assert "no database" not in site["worker1"].sh("nodeagent backup --json")
     wait_said(server, "nodeagent diagnose --only swarm.backups", "nodeagent backup --now")
+    for command in ("backup", "status --cluster", "diagnose --only swarm.backups"):
+        wait_said(server, f"nodeagent {command}", volumes)
+    server.sh("docker service rm notes")
 
     server.write("/root/well", "")
     backup = site.take_away(server)  # as diagnose advises

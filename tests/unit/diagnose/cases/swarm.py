@@ -64,7 +64,13 @@ def backups(hours_ago: float, **others: Any) -> dict[str, Any]:
 
 
 CASES = (
-    Case("no-backup", "swarm.backups", "none yet", backups(4, taken_at=0)),
+    Case("no-backup", "swarm.backups", "none yet", backups(0.6, taken_at=0)),
+    Case(
+        "smaller-size",
+        "swarm.backups",
+        "deletes 19 backups in 2 h",
+        backups(0, expiring=19, expires_at=NOW + 7200),
+    ),
     Case("old-backup", "swarm.backups", "the last is 4 h old", backups(4)),
     Case(
         "backup-not-sent",

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import calendar
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from nodeagent import paths
 from nodeagent.converge import pause
 from nodeagent.converge.cycle import Cycle
-from nodeagent.features.backups import retention, status_text
+from nodeagent.features.backups import listing, retention, status_text
+from nodeagent.features.backups.job import BackupJob
 from nodeagent.features.backups.timer import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.machine import records
+from nodeagent.machine.backup_tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.spec import spec
 from nodeagent.steps.records import backup_records
@@ -56,6 +59,34 @@ def test_the_last_ones_and_those_of_days_weeks_and_months_stay() -> None:
 def test_within_a_size_the_days_count_first_and_the_newest_always() -> None:
     assert after_a_year(3) == ["1226T12", "1225T23", "1224T23"]
     assert after_a_year(0) == ["1226T12"]
+
+
+@pytest.mark.parametrize("is_upgraded_too", [False, True])
+def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_too: bool) -> None:
+    server = ready_cluster().machines["server11"]
+    now = server.clock.now()
+    stored = tuple(StoredBackup(name(24 * days, now), SHA256, 300 << 20) for days in range(7)[::-1])
+    for backup in stored:
+        server.files.write(paths.BACKUPS / backup.name, "", 0o600)
+    tools = Mock(BackupTools)
+    tools.size.return_value = 300 << 20
+
+    def left_with(size: str, *, after_days: int) -> tuple[int, str]:
+        server.clock.wait(after_days * 24 * HOUR)
+        starts(server, BackupIndex(stored, now), 1, size=size, every="never")
+        job = BackupJob(replace(server.spec, backups=spec.Backups(size=size)), server.host, tools)
+        job.replicate()
+        warning = listing.read(job).message.partition("; ")[2]
+        return len(server.files.names(paths.BACKUPS)), warning.partition(",")[0]
+
+    if not is_upgraded_too:
+        assert left_with("20g", after_days=0) == (7, "")
+    assert left_with("20m", after_days=0)[0] == 7
+    assert left_with("20g", after_days=6) == (7, "")
+    assert left_with("20m", after_days=9)[0] == 7, "raising it has ended the first delay"
+    count, warning = left_with("20m", after_days=6)
+    assert (count, warning) == (7, "the smaller backups.size deletes 6 backups in 23 h")
+    assert left_with("20m", after_days=1) == (1, "")
 
 
 def test_other_files_are_no_backups() -> None:
@@ -106,6 +137,20 @@ def test_when_one_is_taken() -> None:
     assert of_server(1, age_s=-2 * HOUR) == [0], "by a clock that was wrong"
     assert of_server(70, every="never") == []
     assert starts(ready_cluster().machines["worker21"], BackupIndex(), 70) == []
+
+
+def test_restarts_of_the_agent_neither_postpone_the_first_backup_nor_hide_its_lack() -> None:
+    server = ready_cluster().machines["server12"]
+    started, overdue = [], []
+    for minute in range(0, 40, 4):
+        if starts(server, BackupIndex(), 4):  # each call is a new agent
+            started.append(minute)
+        summary = BackupSummary.parse(server.files.read(paths.BACKUP_SUMMARY))
+        server.files.remove(paths.BACKUP_SUMMARY)  # as a reboot does
+        assert summary is not None
+        if status_text.is_backup_overdue(summary, server.clock.now()):
+            overdue.append(minute)
+    assert (started[:1], overdue[:1]) == ([8], [28])
 
 
 def test_a_server_that_has_failed_lets_the_others_try_first() -> None:

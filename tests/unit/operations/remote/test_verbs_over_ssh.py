@@ -142,6 +142,7 @@ def test_a_change_goes_to_one_server_only(typed: str, sent: str, machines: Machi
     machines.off = {"server1"}
     machines.answers[STATUS] = cluster_status(server1="missing", server2="paused")
     machines.answers[sent] = DONE
+    machines.answers["backup --json"] = backup_list()
     assert main(typed.split()) == Exit.OK
     assert machines.asked_for(sent) == ["server3"]
     machines.answers[sent] = LoginError("log in to", "there", "Connection reset")
@@ -301,6 +302,21 @@ def test_without_servers_a_worker_lists_its_backups(machines: Machines, capfd: O
     assert capfd.readouterr().out.startswith(f"on worker1:\nbackups: fresh\n  {BACKUP} ")
     assert main(["backup", "demo", "--json"]) == Exit.OK
     assert_fits(json.loads(capfd.readouterr().out), "backup.schema.json")
+
+
+@pytest.mark.parametrize("options", ["", "--now", "--download kept", f"{BACKUP} --download kept"])
+def test_each_command_says_that_volumes_are_in_no_backup(
+    options: str, machines: Machines, capfd: Out
+) -> None:
+    machines.answers["backup --now"] = DONE
+    machines.answers[BACKUP_PATH] = RemoteResult(0, "content", "")
+    of_older_release = backup_list(BACKUP)
+    volumes = [{"service": "shop_db", "kind": "volume", "source": "shop_data"}]
+    of_this_release = printed({**json.loads(of_older_release.output), "not_backed_up": volumes})
+    for answer, end in ((of_older_release, " ("), (of_this_release, ": shop_data of shop_db\n")):
+        machines.answers["backup --json"] = answer
+        assert main(["backup", "demo", *options.split()]) == Exit.OK
+        assert f"volumes are in no backup{end}" in "".join(capfd.readouterr())
 
 
 def test_a_download_is_intact_or_not_there(machines: Machines) -> None:
