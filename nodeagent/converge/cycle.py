@@ -33,6 +33,7 @@ from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.redaction import redact
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.spec.spec import NodeSpec
 
@@ -77,7 +78,9 @@ class StepResult:
     poll_s: float = 0.0  # see `Plan.poll_s`
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "message", single_line(self.message))
+        quotes_others = self.state in ("blocked", "failing")
+        message = redact(self.message) if quotes_others else self.message
+        object.__setattr__(self, "message", single_line(message))
         object.__setattr__(self, "detail", single_line(self.detail))
         object.__setattr__(self, "notice", single_line(self.notice))
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from nodeagent.errors import HostError
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.output_lines import Event
+from nodeagent.machine.redaction import redact
 from nodeagent.machine.sanitize_output import one_line, sanitize
 
 _TIMESTAMP = re.compile(r"([0-9]{1,11}\.[0-9]+) ")  # as --output=short-unix has it
@@ -74,7 +75,7 @@ def log_lines(
 
 def _parse_line(line: str) -> tuple[float | None, str]:
     """Return a line's time, and its text with that time in UTC. A continuation line has none."""
-    text = one_line(sanitize(line).expandtabs())
+    text = redact(one_line(sanitize(line).expandtabs()))
     timestamp = _TIMESTAMP.match(text)
     if timestamp is None:
         return None, text

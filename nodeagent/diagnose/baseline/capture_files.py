@@ -11,7 +11,7 @@ from __future__ import annotations
 from nodeagent import paths
 from nodeagent.diagnose.baseline import capture_workloads, change_topics
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
-from nodeagent.machine.redaction import Redactor
+from nodeagent.machine.redaction import redact
 
 TREES = (
     *("/etc", "/run/systemd/system", "/run/systemd/resolved.conf.d"),
@@ -97,6 +97,6 @@ def _storable_text(capture: CaptureContext, path: str, item: Item) -> str:
     if text is None or len(text.encode()) > MAX_TEXT_BYTES or "\ufffd" in text or "\0" in text:
         return ""
     # Any variable in a unit's environment may be a secret.
-    if Redactor().text(text) != text or "Environment=" in text.replace('Environment="HTTP', ""):
+    if redact(text) != text or "Environment=" in text.replace('Environment="HTTP', ""):
         return ""
     return text or EMPTY_TEXT

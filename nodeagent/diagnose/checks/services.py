@@ -10,9 +10,9 @@ from nodeagent.diagnose.facts import services
 from nodeagent.diagnose.facts.common import CLOCK, HOST_NAME
 from nodeagent.diagnose.findings import Facts, Finding, failure
 from nodeagent.features.service_failures.model import ServiceFailure, on_node, on_server
-from nodeagent.features.service_failures.shared_records import safe_line
 from nodeagent.machine import records
 from nodeagent.machine.model import short_hostname
+from nodeagent.machine.short_text import safe_line
 
 OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers have reported it
 

@@ -206,7 +206,7 @@ def _engine_log(context: Context) -> EngineLog:
         if "Got signal to reload" in line:
             reloaded_s = max(reloaded_s, log_line_time(line))
         if not ROUTINE_LOG_LINE.search(line):
-            problems.append(line[:MAX_CHARACTERS])
+            problems.append(shorten(line, MAX_CHARACTERS))
     return {"lines": problems[-MAX_LINES:], "reloaded_s": reloaded_s}
 
 

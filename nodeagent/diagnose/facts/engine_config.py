@@ -24,13 +24,11 @@ from nodeagent.machine.dockerd_invocation import VALIDATE_SINCE, major_minor
 from nodeagent.machine.model import CommandWord, JsonObject
 from nodeagent.machine.probe_protocol import PROBE_LABEL
 from nodeagent.machine.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.redaction import redact_options
 from nodeagent.machine.short_text import shorten
 from nodeagent.spec import daemon_json_merge, document
 from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT, Options
 from nodeagent.steps.swarm.mode import SWARM_STATE
-
-# Keys whose texts may be secret: proxies are given with passwords, some log drivers with tokens.
-SECRET_KEY = re.compile(r"(?i)token|secret|passw|credential|api-?key|proxy")
 
 # Options whose value is a file that has to be there.
 FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")
@@ -114,7 +112,7 @@ def parse_daemon_json(text: str) -> OptionsFile:
 
     try:
         options = document.load_json(without_bom, document.JSON_FILE, record_duplicates)
-        file["options"] = mask_secrets(options)
+        file["options"] = redact_options(options)
     except json.JSONDecodeError as error:
         file["problem"] = _syntax_error(without_bom, error)
     except ValueError as error:
@@ -139,17 +137,6 @@ def _syntax_error(text: str, error: json.JSONDecodeError) -> JsonProblem:
         found = repr(text[error.pos]) if error.pos < len(text) else "its end"
         kind, message = "syntax", f"is not JSON: {error.msg.removesuffix(' at')} at {found}"
     return JsonProblem(kind=kind, words=message, line=error.lineno, column=error.colno)
-
-
-def mask_secrets(value: Any, key: str = "") -> Any:
-    """Return a value, at any depth, without texts that may be secret by the names of their keys."""
-    if isinstance(value, dict):
-        return {name: mask_secrets(inner, name) for name, inner in value.items()}
-    if isinstance(value, list):
-        return [mask_secrets(entry, key) for entry in value]
-    if isinstance(value, str) and SECRET_KEY.search(key):
-        return "[redacted]"
-    return value
 
 
 # -- the unit and the program
@@ -192,7 +179,7 @@ def _engine_service(context: Context) -> EngineService:
     flags = {}
     for key, flag in daemon_json_merge.parse_flags(command).items():
         flags[key] = DockerdFlag(
-            values=mask_secrets(list(flag.values), key), place=flag.source_file
+            values=redact_options(list(flag.values), key), place=flag.source_file
         )
     containerd = ""
     has_containerd = True
@@ -297,7 +284,7 @@ def _applied_options(context: Context) -> AppliedOptions:
         return {"options": {}, "since": 0.0, "is_busy": False}
     is_busy = bool(record.unconfirmed_digest) or context.exists(paths.ENGINE_RESTART_PENDING)
     return {
-        "options": mask_secrets(record.options),
+        "options": redact_options(record.options),
         "since": record.confirmed_at,
         "is_busy": is_busy,
     }

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from nodeagent import paths
 from nodeagent.diagnose.facts import Context, FactSource, map_concurrently
@@ -19,15 +19,25 @@ from nodeagent.diagnose.facts.engine import query_engine
 from nodeagent.diagnose.facts.workloads import MAX_INSPECTED, last_log_lines, read_containers
 from nodeagent.errors import HostError
 from nodeagent.features.service_failures import read_swarm
-from nodeagent.features.service_failures.model import ServiceFailure, SwarmState
-from nodeagent.features.service_failures.shared_records import FailureRecord, parse_legacy_record
+from nodeagent.features.service_failures.model import ServiceFailure, SwarmState, TaskReport
+from nodeagent.features.service_failures.shared_records import (
+    FailureRecord,
+    ListedFailure,
+    NodeReports,
+    parse_legacy_record,
+)
 from nodeagent.machine import records
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.stored_containers import parse_timestamp
 from nodeagent.steps.records.kv_keys import KvKeys
 
+if TYPE_CHECKING:
+    from nodeagent.features.service_failures.on_worker import OwnTask
+
 LOG_LINES = 5
+ENGINE_LOG_LINES = 1000
+OWN_TASKS_TIMEOUT_S = 1.5
 LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
 TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
@@ -96,7 +106,7 @@ def _service_facts(context: Context) -> ServiceFacts:
                 raise
     reported_at = 0.0
     if failures is None:
-        failures = _with_local_logs(context, record.failures)
+        failures = _explain_listed(context, record)
         reported_at = record.written_at
     is_manager = services is not None
     return {
@@ -186,15 +196,71 @@ def _task_logs(
     return _read_logs(context, path_by_task)
 
 
-def _with_local_logs(context: Context, failures: Sequence[ServiceFailure]) -> list[ServiceFailure]:
-    """Add to each failure on this node the end of the log of its last container that has ended."""
-    names = [each.service for each in failures if _happens_here(context, each)][:MAX_INSPECTED]
-    path_by_service = {}
-    for container in sorted(context.cached(read_containers), key=lambda each: each["ended_at"]):
-        if container["service"] in names and container["ended_at"]:
-            path_by_service[container["service"]] = f"/containers/{container['id']}"
-    logs = _read_logs(context, path_by_service)
-    return [replace(each, log_lines=tuple(logs.get(each.service, ()))) for each in failures]
+def _explain_listed(context: Context, record: FailureRecord) -> list[ServiceFailure]:
+    """Return the record's failures, with the details of the tasks that have failed on this node."""
+    if not record.failures:
+        return []
+    from nodeagent.features.service_failures.on_worker import explain_listed
+
+    node = short_hostname(context.probes.hostname())
+    here = [each for each in record.failures if node in map(short_hostname, each.reason.nodes)]
+    worst_here = {each.service: each for each in reversed(here[:MAX_INSPECTED])}
+    own_tasks = map_concurrently(
+        lambda name: _own_task(context, record, worst_here[name]),
+        worst_here,
+        OWN_TASKS_TIMEOUT_S * context.probes.timeout_factor,
+    )
+    return [
+        explain_listed(each, own_tasks.get(each.service) if each in here else None)
+        for each in record.failures
+    ]
+
+
+def _own_task(context: Context, record: FailureRecord, listed: ListedFailure) -> OwnTask | None:
+    """Return the service's last task that has ended here; None if the servers know of none."""
+    from nodeagent.features.service_failures.on_worker import OwnTask
+
+    node = short_hostname(context.probes.hostname())
+    requests = [each for each in record.requests if each.service == listed.service]
+    request = next((each for each in reversed(requests) if each.node == node), None)
+    if request is None:
+        return None
+    errors = [
+        error
+        for line in context.cached(_engine_log)
+        for _, error, service_id in _TASK_ERROR.findall(line)
+        if service_id == listed.service_id or f"task.id={request.task_id}" in line
+    ]
+    ended = [
+        each
+        for each in context.cached(read_containers)
+        if each["service"] == listed.service and (each["ended_at"] or each["error"])
+    ]
+    container, log_lines = None, []
+    if ended and request.container_id:
+        path = f"/containers/{max(ended, key=lambda each: each['ended_at'])['id']}"
+        log_lines = last_log_lines(context, path, LOG_LINES)
+        with contextlib.suppress(HostError):
+            container = query_engine(context, f"{path}/json")
+    return OwnTask(
+        node=node,
+        error="".join(errors[-1:]).replace('\\"', '"'),
+        container=container if isinstance(container, dict) else {},
+        report=context.cached(_own_reports).get(request.signature),
+        log_lines=log_lines,
+    )
+
+
+def _engine_log(context: Context) -> list[str]:
+    with contextlib.suppress(HostError):
+        return context.journal("-u", paths.ENGINE_UNIT, lines=ENGINE_LOG_LINES)
+    return []
+
+
+def _own_reports(context: Context) -> Mapping[str, TaskReport]:
+    node = short_hostname(context.probes.hostname())
+    key = KvKeys(context.spec.key_prefix).task_reports(node) if context.spec else ""
+    return NodeReports.parse(read_consul_key(context, key)).by_signature
 
 
 def _read_logs(context: Context, paths_by_name: dict[str, str]) -> dict[str, list[str]]:

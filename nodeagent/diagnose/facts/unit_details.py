@@ -20,6 +20,7 @@ from nodeagent.diagnose.facts import (
     since_boot_s,
 )
 from nodeagent.errors import CommandFailed, HostError
+from nodeagent.machine.short_text import shorten
 
 RECENT_CHANGE_S = 60.0  # a unit that has run for longer has stopped failing
 MAX_UNITS = 40  # where the search along dependencies ends
@@ -107,7 +108,7 @@ def parse_settings(file: str, content: str) -> list[Setting]:
     for first, last, lines in _logical_lines(content):
         name, equals, value = " ".join(lines).partition("=")
         name = name.strip()
-        text = lines[0][:MAX_TEXT_LENGTH]
+        text = shorten(lines[0], MAX_TEXT_LENGTH)
         if not equals:
             continue
         if name in PRIVATE_SETTINGS:

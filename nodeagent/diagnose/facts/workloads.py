@@ -17,13 +17,13 @@ from nodeagent.diagnose.facts.engine import query_engine
 from nodeagent.diagnose.facts.engine_config import options_in, parse_daemon_json
 from nodeagent.diagnose.facts.units import read_process
 from nodeagent.errors import HostError
-from nodeagent.features.service_failures.shared_records import safe_line
 from nodeagent.features.services import drained_nodes_for_diagnose
 from nodeagent.machine import stored_containers
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.redaction import Redactor
+from nodeagent.machine.redaction import redact
 from nodeagent.machine.sanitize_output import sanitize
+from nodeagent.machine.short_text import safe_line
 from nodeagent.machine.stored_containers import StoredContainer, parse_timestamp
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.update_records import UpdateJobState
@@ -135,7 +135,7 @@ def _last_output(context: Context, container: ContainerFacts) -> str:
 def last_log_lines(context: Context, path: str, count: int) -> list[str]:
     """Return the end of the log of `/containers/ID` or `/tasks/ID`; [] on any failure."""
     stream = _try_engine_query(context, f"{path}/logs?stdout=1&stderr=1&tail={count}") or ""
-    text = Redactor().text(sanitize(_FRAME_HEADER.sub("", str(stream))))
+    text = redact(sanitize(_FRAME_HEADER.sub("", str(stream))))
     return [safe_line(line, MAX_LINE_LENGTH) for line in text.splitlines() if line.strip()][-count:]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from nodeagent import paths
 from nodeagent.errors import HostError
@@ -79,5 +79,8 @@ class TaskReporter:
             report = make_task_report(request.task_id, container, engine_log)
             if report == TaskReport(task_id=request.task_id):
                 report = reports.get(request.signature, report)
-            reports[request.signature] = bounded_report(examiner.complete(report, request))
+            examined = examiner.complete(report, request, container or {})
+            if container is None:  # it named the bind mounts
+                examined = replace(examined, sources=report.sources or examined.sources)
+            reports[request.signature] = bounded_report(examined)
         return reports

@@ -42,14 +42,18 @@ class NodeExaminer:
     host: Host
     deadline: float  # by the monotonic clock
 
-    def complete(self, report: TaskReport, request: ReportRequest) -> TaskReport:
-        """Return the report with what this node has of the things that the request names."""
+    def complete(
+        self, report: TaskReport, request: ReportRequest, container: JsonObject
+    ) -> TaskReport:
+        """Return the report with what this node has of all that the task needs."""
+        mounts = nested_object(container, "HostConfig").get("Mounts") or ()
+        bind_sources = [mount.get("Source") for mount in mounts if mount.get("Type") == "bind"]
         return replace(
             report,
             port_holders=self._each(self._port_holders, request.ports),
             networks=self._each(self._overlapping_networks, request.subnets),
             volumes=self._each(self._volume, request.volumes),
-            sources=self._each(self._source, (*request.bind_sources, *request.volumes)),
+            sources=self._each(self._source, (*bind_sources, *request.volumes)),
         )
 
     def _each(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from nodeagent.features.service_failures import task_start
 from nodeagent.features.service_failures.model import Explanation, FailedTask
 from nodeagent.features.service_failures.task_context import DIAGNOSE, KnownError, TaskContext
@@ -14,6 +16,7 @@ from nodeagent.features.service_failures.task_networks import explain_network
 from nodeagent.features.service_failures.task_peers import with_peer_details
 from nodeagent.features.service_failures.task_pulls import explain_pull
 from nodeagent.features.service_failures.task_volumes import explain_outdated_volume
+from nodeagent.machine.consul_responses import nested_object
 
 MAX_ERROR_IN_CAUSE = 160
 
@@ -21,7 +24,11 @@ MAX_ERROR_IN_CAUSE = 160
 def explain_failed_task(failed: FailedTask) -> Explanation:
     """Return the explanation of a task, which is a general one if its error is not known."""
     task = TaskContext(failed)
-    return with_peer_details(task, with_file_details(task, _explain(task)))
+    found = with_peer_details(task, with_file_details(task, _explain(task)))
+    if nested_object(failed.node, "Spec").get("Role") != "worker":
+        return found
+    source = f"how the task has ended is what the worker {task.node} reports"
+    return replace(found, evidence=(*found.evidence, source))
 
 
 def _explain(task: TaskContext) -> Explanation:

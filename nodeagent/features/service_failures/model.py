@@ -1,7 +1,7 @@
 """What is known about a failing service, and what is said about it.
 
 Only a manager knows services and tasks, and only the node that ran a task knows how its container
-ended. `SwarmState` has both. A `ServiceFailure` is the conclusion, which any node can show.
+ended. `SwarmState` has both. A `ServiceFailure` is the conclusion.
 """
 
 from __future__ import annotations
@@ -107,12 +107,12 @@ class FailedTask:
     report: TaskReport | None = None  # None until its node has answered
     log_lines: Sequence[str] = ()  # its last ones
     can_roll_back: bool = False  # the service has an earlier spec, which is not known to fail
-    services: Sequence[JsonObject] = ()  # all of the Swarm, each with its ServiceStatus
+    services: Sequence[JsonObject] = ()  # all, each with its ServiceStatus; none on a worker
 
 
 @frozen_dataclass(kw_only=True)
 class Explanation:
-    """Why tasks do not run, and what to do. Servers pass it on to all nodes."""
+    """Why tasks do not run, and what to do. Workers get only its kind and its names."""
 
     kind: str  # a stable name, such as `bind-source-missing`
     cause: str  # a sentence without a full stop, which names the nodes
@@ -132,7 +132,7 @@ class ServiceFailure:
     explanation: Explanation
     severity: Literal["fail", "warn", "info"] = "fail"
     is_transient: bool = False  # a deployment is under way, or the next task may well run
-    log_lines: tuple[str, ...] = ()  # of the last failed task; they are never written to Consul
+    log_lines: tuple[str, ...] = ()  # of the last failed task
 
 
 def on_server(command: str) -> str:

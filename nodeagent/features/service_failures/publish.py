@@ -17,10 +17,9 @@ from nodeagent.features.service_failures.model import TaskReport
 from nodeagent.features.service_failures.shared_records import (
     REFRESH_S,
     FailureRecord,
-    bounded_failures,
+    list_failures,
     parse_legacy_record,
 )
-from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT, JsonObject, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.steps.records.kv_keys import KvKeys
@@ -71,7 +70,7 @@ class FailurePublisher:
         inputs = ([_progress(service) for service in suspects], set(reports))
         now = self.host.clock.monotonic()
         due_in_s = self._read_at + self._interval_s(suspects) - now
-        if inputs == self._inputs and suspects:
+        if inputs == self._inputs and suspects and not _quotes_errors(before):
             if self._is_at_rest(suspects, before):
                 return float("inf")
             if due_in_s > 0:
@@ -82,11 +81,12 @@ class FailurePublisher:
         record = self._explain(services, suspects, before, reports) if suspects else FailureRecord()
         writes = []
         if self._needs_write(before, record):
-            text = records.dump(replace(record, written_at=self.host.clock.now()))
+            text = replace(record, written_at=self.host.clock.now()).dump()
             writes.append(Op("cas", keys.service_failures, text, index=entry.index))
         # Workers of 0.2.0 would believe it for ever. A server of 0.2.0 writes it again.
         legacy_text = entries.get(keys.unschedulable_tasks, ABSENT).value
-        if any(parse_legacy_record(legacy_text)) and (writes or not suspects):
+        is_due = writes or not suspects or self._inputs is None
+        if any(parse_legacy_record(legacy_text)) and is_due:
             writes.append(Op("delete", keys.unschedulable_tasks))
         if writes and not self.host.consul.transact(*writes):
             return MIN_INTERVAL_S
@@ -121,6 +121,8 @@ class FailurePublisher:
             return True
         if not record.failures:
             return False
+        if _quotes_errors(before):
+            return True
         now = self.host.clock.monotonic()
         delay_s = REFRESH_S
         if record.failures != before.failures:
@@ -151,15 +153,16 @@ class FailurePublisher:
         state = read_swarm.read_swarm_state(query, services, suspects, now)
         found = read_swarm.explain_suspects(task_requests.with_reports(state, reports), suspects)
         # A task that starts as usual is not worth waking every agent.
-        failures = bounded_failures(
-            [each for each in found if not (each.is_transient and each.severity == "info")]
+        failures = list_failures(
+            [each for each in found if not (each.is_transient and each.severity == "info")],
+            services,
         )
         failing = {failure.service for failure in failures}
         requests = task_requests.choose_requests(state, failing, before.requests)
         versions = {service["Spec"]["Name"]: service["Version"]["Index"] for service in services}
         published = {name: before.published.get(name, ()) for name in failing}
         for failure in failures:
-            name, why = failure.service, failure.explanation
+            name, why = failure.service, failure.reason
             asked = sorted(each.signature for each in requests if each.service == name)
             answered = [signature for signature in asked if signature in reports]
             digest = task_requests.digest(
@@ -168,6 +171,11 @@ class FailurePublisher:
             if digest not in published[name]:
                 published[name] = (*published[name], digest)[-MAX_DIGESTS:]
         return FailureRecord(failures=failures, requests=requests, published=published)
+
+
+def _quotes_errors(record: FailureRecord) -> bool:
+    """Whether a server of an earlier release has written failures, which have to be replaced."""
+    return bool(record.failures) and not record.has_only_names
 
 
 def _progress(service: JsonObject) -> tuple[object, ...]:

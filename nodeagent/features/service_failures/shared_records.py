@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
-from typing import Any
+from typing import Annotated, Any, Literal
 
-from nodeagent.features.service_failures.model import MAX_EXAMINED, ServiceFailure, TaskReport
+from nodeagent.features.service_failures.model import (
+    MAX_EXAMINED,
+    ServiceFailure,
+    TaskReport,
+    rollback_command,
+)
 from nodeagent.machine import json_text, records
+from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.redaction import Redactor
-from nodeagent.machine.sanitize_output import one_line
-from nodeagent.machine.short_text import shorten
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.short_text import safe_line
+from nodeagent.steps.records import worker_records
+from nodeagent.steps.records.worker_records import Name
 
 REFRESH_S = 240.0  # after which servers write a record again that has failures
 EXPIRY_S = 600.0  # after which nobody believes it
 
 # Each node reads the servers' record in each round, so it has to be small.
 MAX_FAILURES = 100
-MAX_DETAILED_BYTES = 32_768  # the failures beyond that lose their evidence and commands
-MAX_LINES = 10  # of evidence, and of commands
 MAX_NODES = 20
-MAX_TEXT_LENGTH = 600
-MAX_SHORT_LENGTH = 200  # of the cause of a failure without details
 MAX_REPORTS_BYTES = 131_072
 MAX_NUMBER = 2**32 - 1  # in a report
 
@@ -31,17 +35,39 @@ MAX_NUMBER = 2**32 - 1  # in a report
 class ReportRequest:
     """Asks a node about a task that has failed there."""
 
-    service: str
+    service: Name
     version: int  # of the service
-    node: str
-    signature: str  # the same for all tasks that have failed in the same way: see task_requests.py
-    task_id: str
-    container_id: str  # "" if it had none
-    # What the node is to examine.
-    ports: tuple[str, ...] = ()  # such as `80/tcp`
-    subnets: tuple[str, ...] = ()
-    volumes: tuple[str, ...] = ()
-    bind_sources: tuple[str, ...] = ()
+    node: Name
+    signature: Name  # the same for all tasks that have failed in the same way: see task_requests.py
+    task_id: Name
+    container_id: Name  # "" if it had none
+    # What the node is to examine, besides the bind mounts of that container.
+    ports: tuple[Name, ...] = ()  # such as `80/tcp`
+    subnets: tuple[Name, ...] = ()
+    volumes: tuple[Name, ...] = ()
+
+
+@frozen_dataclass(kw_only=True)
+class FailureReason:
+    """The part of an `Explanation` that all nodes may know."""
+
+    kind: Name
+    nodes: tuple[Name, ...] = ()
+    waits_for: Name = ""
+
+
+@frozen_dataclass(kw_only=True)
+class ListedFailure:
+    """The part of a `ServiceFailure` that all nodes may know."""
+
+    service: Name
+    service_id: Name = ""
+    running_tasks: int = 0
+    desired_tasks: int = 0
+    reason: Annotated[FailureReason, records.Key("explanation")]
+    severity: Literal["fail", "warn", "info"] = "fail"
+    is_transient: bool = False
+    is_mended_by_rollback: bool = False
 
 
 @frozen_dataclass(kw_only=True)
@@ -49,10 +75,20 @@ class FailureRecord:
     """What the servers have written. A damaged record counts as empty."""
 
     written_at: records.Seconds = 0.0  # since 1970
-    failures: tuple[ServiceFailure, ...] = ()
+    failures: tuple[ListedFailure, ...] = ()
     requests: tuple[ReportRequest, ...] = ()
     #: For each failing service, digests of what has been written about it: see publish.py.
-    published: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    published: Mapping[Name, tuple[Name, ...]] = field(default_factory=dict)
+    has_only_names: bool = False  # if not, it is from an earlier release, and quotes errors
+
+    def dump(self) -> str:
+        """Return the record, with the two sentences without which earlier releases ignore it."""
+        data = worker_records.to_json(replace(self, has_only_names=True))
+        for failure in data["failures"]:
+            reason = failure["explanation"]
+            failure["symptom"] = "is not as its spec wants it"
+            reason["cause"] = f"{reason['kind']}; nodeagent diagnose on a server says more"
+        return json.dumps(data)
 
     @classmethod
     def parse(cls, text: str) -> FailureRecord:
@@ -81,11 +117,6 @@ class NodeReports:
         return cls({signature: bounded_report(each) for signature, each in reports.items()})
 
 
-def safe_line(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
-    """Return a text as one printable line without secrets, cut between words if it is too long."""
-    return shorten(one_line(" ".join(Redactor().text(text).split())), max_length)
-
-
 def bounded_report(report: TaskReport) -> TaskReport:
     """Return a report as it is stored: short, without secrets, and valid for any like task."""
     bounded: TaskReport = _bounded(replace(report, task_id=""))
@@ -102,8 +133,11 @@ def _bounded(value: Any) -> Any:
     return replace(value, **{name: _bounded(member) for name, member in vars(value).items()})
 
 
-def bounded_failures(failures: Sequence[ServiceFailure]) -> tuple[ServiceFailure, ...]:
-    """Return the failures as they are stored: the worst first, without log lines or secrets."""
+def list_failures(
+    failures: Sequence[ServiceFailure], services: Sequence[JsonObject]
+) -> tuple[ListedFailure, ...]:
+    """Return the failures as they are stored, the worst first."""
+    by_name = {service["Spec"]["Name"]: service for service in services}
     worst_first = sorted(
         failures,
         key=lambda each: (
@@ -113,33 +147,22 @@ def bounded_failures(failures: Sequence[ServiceFailure]) -> tuple[ServiceFailure
             each.service,
         ),
     )
-    bounded = []
-    size_bytes = 0
-    for failure in worst_first[:MAX_FAILURES]:
-        why = failure.explanation
-        why = replace(
-            why,
-            cause=safe_line(why.cause),
-            nodes=tuple(safe_line(node, MAX_SHORT_LENGTH) for node in why.nodes[:MAX_NODES]),
-            evidence=tuple(map(safe_line, why.evidence[:MAX_LINES])),
-            waits_for=safe_line(why.waits_for, MAX_SHORT_LENGTH),
-            fix=_whole_commands(why.fix),
-            look=_whole_commands(why.look),
-        )
-        size_bytes += len(records.dump(why))
-        if size_bytes > MAX_DETAILED_BYTES:
-            cause = safe_line(why.cause, MAX_SHORT_LENGTH)
-            why = replace(why, cause=cause, evidence=(), fix=(), look=())
-        symptom = safe_line(failure.symptom, MAX_SHORT_LENGTH)
-        bounded.append(replace(failure, symptom=symptom, explanation=why, log_lines=()))
-    return tuple(bounded)
+    return tuple(_listed(each, by_name[each.service]) for each in worst_first[:MAX_FAILURES])
 
 
-def _whole_commands(commands: tuple[str, ...]) -> tuple[str, ...]:
-    """Return all commands or none: one that is cut or redacted would do something else."""
-    text = "\n".join(commands)
-    is_intact = len(text) <= MAX_LINES * MAX_TEXT_LENGTH and Redactor().text(text) == text
-    return commands if is_intact else ()
+def _listed(failure: ServiceFailure, service: JsonObject) -> ListedFailure:
+    why, status = failure.explanation, nested_object(service, "ServiceStatus")
+    nodes = tuple(filter(worker_records.is_name, why.nodes))[:MAX_NODES]
+    return ListedFailure(
+        service=failure.service,
+        service_id=service["ID"],
+        running_tasks=status.get("RunningTasks", 0),
+        desired_tasks=status.get("DesiredTasks", 0),
+        reason=FailureReason(kind=why.kind, nodes=nodes, waits_for=why.waits_for),
+        severity=failure.severity,
+        is_transient=failure.is_transient,
+        is_mended_by_rollback=why.fix == (rollback_command(failure.service),),
+    )
 
 
 def parse_legacy_record(text: str) -> tuple[list[tuple[str, str, str]], dict[str, str]]:

@@ -1,11 +1,10 @@
-"""Makes the errors of other programs fit for a message that every node of the cluster may read."""
+"""Makes the errors of other programs fit for a message."""
 
 from __future__ import annotations
 
 import re
 
-from nodeagent.machine.sanitize_output import one_line
-from nodeagent.machine.short_text import shorten
+from nodeagent.machine.short_text import safe_line, shorten
 
 MAX_INPUT_LENGTH = 4096  # the Engine's own limit on a health check's output (moby daemon/health.go)
 MAX_QUOTE_LENGTH = 300
@@ -22,20 +21,13 @@ _WRAPPERS = re.compile(
 )
 _ID = re.compile(r"@sha256:[0-9a-f]{64}| ?\(?\b(?:sha256:)?[0-9a-f]{64}\b\)?(?!/)")
 _ID_IN_PATH = re.compile(r"\b[0-9a-f]{64}\b")
-_CREDENTIALS = (
-    (re.compile(r"(?<=://)[^/\s]+@"), ""),  # a URL's user and password
-    (re.compile(r"(://[^\s?\"]+)\?[^\s\"]+"), r"\1"),  # a URL's query, which may be a signature
-    (re.compile(r"(?i)((?:pass(?:word|wd)?|secret|token|key)\w{0,20}=)[^\s,]+"), r"\1…"),
-    (re.compile(r"(?i)\b(authorization: \w+ )\S+"), r"\1…"),
-    (re.compile(r"(invalid environment variable: [^=]*=).*"), r"\1…"),  # moby daemon/pkg/opts
-)
 # Go quotes what it refuses. With a space or `=` in it, that may be a command line or a variable.
 _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"')
 
 
 def printable(text: str) -> str:
-    """Return the beginning of a text as one line of printable characters."""
-    return one_line(" ".join(text[:MAX_INPUT_LENGTH].split()))
+    """Return the beginning of a text as one line of printable characters, without secrets."""
+    return safe_line(text[: 2 * MAX_INPUT_LENGTH], MAX_INPUT_LENGTH)
 
 
 def excerpt(text: str, max_length: int = MAX_QUOTE_LENGTH) -> str:
@@ -46,17 +38,9 @@ def excerpt(text: str, max_length: int = MAX_QUOTE_LENGTH) -> str:
     return f"{shorten(text, max_length // 2)} {end}".strip()
 
 
-def without_credentials(text: str) -> str:
-    """Return a text as one line, without what looks like a password or a token."""
-    text = printable(text)
-    for pattern, replacement in _CREDENTIALS:
-        text = pattern.sub(replacement, text)
-    return text
-
-
 def innermost_error(error: str) -> str:
     """Return an error without wrappers, ids, credentials, arguments and the values of variables."""
-    text = _WRAPPERS.sub("", without_credentials(error))
+    text = _WRAPPERS.sub("", printable(error))
     for quoted in _QUOTED.findall(text):
         first_word = re.split("[ =]", quoted)[0]
         if first_word and first_word != quoted:

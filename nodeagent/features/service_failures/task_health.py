@@ -12,7 +12,7 @@ from nodeagent.features.service_failures.task_context import TaskContext
 from nodeagent.features.service_failures.task_error_text import (
     excerpt,
     innermost_error,
-    without_credentials,
+    printable,
 )
 from nodeagent.features.service_failures.task_logs import LogTrouble, trouble_in_log
 from nodeagent.features.service_failures.task_peers import UNRESOLVED
@@ -48,7 +48,7 @@ def explain_health(task: TaskContext) -> Explanation | None:
         return _waits_for_name(task, trouble)
     if not task.report.health_exit_code:
         return _without_output(task)
-    output = excerpt(without_credentials(task.report.health_output))
+    output = excerpt(printable(task.report.health_output))
     if "exec failed" in output:
         output = innermost_error(output)
     result = f"the check's exit code is {task.report.health_exit_code}, "
@@ -88,7 +88,7 @@ def explain_health(task: TaskContext) -> Explanation | None:
 
 
 def _waits_for_name(task: TaskContext, trouble: LogTrouble) -> Explanation:
-    output = excerpt(without_credentials(task.report.health_output))
+    output = excerpt(printable(task.report.health_output))
     return task.explanation(
         "health-name-unresolved",
         f"its health check on {task.node} never passes, and its log shows that {trouble.text}",

@@ -13,6 +13,7 @@ from string import Template
 from typing import NamedTuple
 
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.redaction import REDACTED, redact
 
 MAX_LINES = 30
 MAX_LINE_LENGTH = 500
@@ -257,7 +258,7 @@ def trouble_in_log(lines: Sequence[str]) -> LogTrouble | None:
 
 
 def _subject(known: LogPattern, line: str) -> str:
-    line = re.sub(r"(?<=://)[^/\s]+@", "", line)  # a URL's user and password
+    line = redact(line).replace(f"://{REDACTED}@", "://")
     line = re.sub(r"^\s*/\S+: (?=.*/)", "", line)  # a script's own name, before another path
     for pattern in known.subject_patterns:
         match = re.search(pattern, line)

@@ -28,7 +28,7 @@ def with_peer_details(task: TaskContext, found: Explanation) -> Explanation:
     trouble = trouble_in_log(task.log_lines)
     if trouble is None or trouble.kind not in (UNRESOLVED, *_NOT_CONNECTED):
         return found
-    if found.kind not in (trouble.kind, "health-name-unresolved"):
+    if found.kind not in (trouble.kind, "health-name-unresolved") or not task.services:
         return found
     own = Service(task.service_data)
     services = [Service(data) for data in task.services]

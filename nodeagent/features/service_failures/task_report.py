@@ -12,7 +12,6 @@ from nodeagent.features.service_failures.task_error_text import (
     MAX_INPUT_LENGTH,
     excerpt,
     printable,
-    without_credentials,
 )
 from nodeagent.machine.model import JsonObject
 
@@ -41,7 +40,7 @@ def make_task_report(
         return report
     state = _field(container, "State", dict)
     config = _field(container, "Config", dict)
-    program = printable(_field(container, "Path", str)).partition(" ")[0]
+    program = re.split("[ =]", printable(_field(container, "Path", str)))[0]
     is_shell = program.rpartition("/")[2] in SHELLS
     report = replace(
         report,
@@ -88,21 +87,20 @@ def _was_interrupted(result: JsonObject) -> bool:
 
 def _health_output(output: str) -> str:
     """Return a check's output in one line, without the progress meter of curl."""
-    output = output[:MAX_INPUT_LENGTH]
     if "% Total" in output and "curl: (" in output:
         output = output[output.rindex("curl: (") :]
-    return excerpt(without_credentials(output))
+    return excerpt(printable(output))
 
 
 def _pull_error(task_id: str, engine_log: Sequence[str]) -> str:
     for line in reversed(engine_log):
         if _PULL_FAILED not in line or task_id not in line:
             continue
-        field = _ERROR_FIELD.search(line[:MAX_INPUT_LENGTH])
+        field = _ERROR_FIELD.search(line[: 2 * MAX_INPUT_LENGTH])
         if field:
             escaped = (field[1] or field[2] or "").replace("\\n", " ")
             error = re.sub(r'\\(["\\])', r"\1", escaped)
-            return excerpt(without_credentials(error), MAX_PULL_ERROR_LENGTH)
+            return excerpt(printable(error), MAX_PULL_ERROR_LENGTH)
     return ""
 
 

@@ -13,13 +13,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.features.service_failures.model import MAX_EXAMINED, SwarmState, TaskReport
-from nodeagent.features.service_failures.shared_records import (
-    MAX_SHORT_LENGTH,
-    NodeReports,
-    ReportRequest,
-)
+from nodeagent.features.service_failures.shared_records import NodeReports, ReportRequest
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.steps.records.worker_records import is_name
 
 MAX_REQUESTS = 40  # the answers are read in one transaction, for which Consul allows 64 keys
 MAX_REQUESTS_PER_SERVICE = 8
@@ -96,8 +93,7 @@ def _service_requests(
             container_id=container_status(task).get("ContainerID", ""),
             ports=_taken_ports(service, task),
             subnets=_overlapping_subnets(task),
-            volumes=_mount_sources(task, "volume"),
-            bind_sources=_mount_sources(task, "bind"),
+            volumes=_volume_names(task),
         )
         newest.setdefault(request.signature, request)
     kept = {
@@ -134,10 +130,10 @@ def _overlapping_subnets(task: JsonObject) -> tuple[str, ...]:
     return tuple(subnets[:MAX_EXAMINED])
 
 
-def _mount_sources(task: JsonObject, mount_type: str) -> tuple[str, ...]:
+def _volume_names(task: JsonObject) -> tuple[str, ...]:
     mounts = nested_object(task, "Spec", "ContainerSpec").get("Mounts") or ()
-    sources = [mount.get("Source") or "" for mount in mounts if mount.get("Type") == mount_type]
-    return tuple(each for each in sources if 0 < len(each) <= MAX_SHORT_LENGTH)[:MAX_EXAMINED]
+    sources = [mount.get("Source") or "" for mount in mounts if mount.get("Type") == "volume"]
+    return tuple(each for each in sources if each and is_name(each))[:MAX_EXAMINED]
 
 
 def accepted_reports(

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from nodeagent.features.service_failures.model import Explanation, LocalVolume
-from nodeagent.features.service_failures.shared_records import safe_line
 from nodeagent.features.service_failures.task_context import TaskContext
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.redaction import is_secret_name
+from nodeagent.machine.short_text import safe_line
 
 VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
-_PASSWORD = re.compile(r",?\b(?:pass\w*|secret)=(?:[^,]|,,)*")  # CIFS doubles a password's comma
 
 
 class OutdatedVolume(NamedTuple):
@@ -36,7 +36,11 @@ class OutdatedVolume(NamedTuple):
 
 def options_text(options: JsonObject) -> str:
     """Return a volume's options without passwords, to be shown and compared."""
-    pairs = [f"{key}={_PASSWORD.sub('', str(value))}" for key, value in sorted(options.items())]
+    pairs = []
+    for key, value in sorted(options.items()):
+        items = re.split("(?<!,),(?!,)", str(value))  # CIFS doubles a password's comma
+        kept = [item for item in items if not is_secret_name(item.rpartition("=")[0])]
+        pairs.append(f"{key}={','.join(kept)}")
     return safe_line(" ".join(pairs))
 
 
@@ -63,8 +67,13 @@ def explain_outdated_volume(task: TaskContext) -> Explanation | None:
     if volume.local.has_device and volume.wanted.get("device"):
         name = shlex.quote(volume.local.name)
         ended = f"-f volume={name} -f {task.container_filter} -f status=created -f status=exited"
+        # On any other node, a volume of this name may have data of its own.
+        inspect = f"docker volume inspect -f '{{{{json .Options}}}}' {name}"
+        has_device = f"{inspect} | grep -q '\"device\":'"
+        is_here = f"[ \"$(docker info -f '{{{{.Name}}}}')\" = {shlex.quote(task.node)} ]"
         # The Swarm may create the next container between the two commands.
         remedy = task.repair_node(
+            f"{is_here} && {has_device} && "
             f"for attempt in 1 2 3 4 5; do docker ps -aq {ended} | xargs -r docker rm; "
             f"docker volume rm -f {name} && break; done"
         )

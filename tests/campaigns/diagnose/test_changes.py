@@ -95,8 +95,9 @@ def test_a_worker_says_that_its_service_finds_no_node(pair: list[Machine]) -> No
     record_baseline(worker)
     server.sh("docker service update --detach --constraint-add node.labels.disk==ssd pinned")
     try:
-        words = ("service pinned ", "node.labels.disk==ssd")
-        finding_with(worker, "use.tasks", *words)
+        finding = finding_with(worker, "use.tasks", "service pinned ", "the reason is constraint")
+        assert "disk==ssd" not in str(finding)
+        finding_with(server, "use.tasks", "service pinned ", "node.labels.disk==ssd")
     finally:
         server.sh("docker service update --detach --constraint-rm node.labels.disk==ssd pinned")
     wait_healthy(worker, 90)

@@ -24,7 +24,7 @@ TRIALS: tuple[Trial, ...] = (
     ),
     Trial(
         name="health-check-on-a-server",
-        answer="The health check fails on the server; the worker quotes its output.",
+        answer="The health check fails on the server; the worker knows that, and not its output.",
         make=(
             server(
                 f'{CREATE} --name far-check --constraint "node.hostname==$SERVER" --init '
@@ -35,7 +35,7 @@ TRIALS: tuple[Trial, ...] = (
         symptom=server("docker service ps far-check | grep -q Failed"),
         asked_on=("worker",),
         service="far-check",
-        words=("service far-check", "the queue is full"),
+        words=("service far-check", "^(?!.*queue is full).*health-check-failed", "a server knows"),
         undo=(server("docker service rm far-check"),),
     ),
     Trial(

@@ -47,7 +47,7 @@ def _start_first(name: str, option: str, word: str) -> Trial:
     trial = _pending(name, options, answer, "start-first", word)
     update = server(f"{UPDATE} --env-add VERSION=2 {trial.service}")
     make = (*trial.make, _wait(_all_run(trial.service)), update)
-    return replace(trial, make=make, asked_on=("worker", "server"))
+    return replace(trial, make=make)
 
 
 def _with_undo(trial: Trial, command: str) -> Trial:

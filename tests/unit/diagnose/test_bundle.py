@@ -28,6 +28,26 @@ SECRETS = {
     "url": "https://user:hunter22hunter@registry.example/v2/",
     "password": "password=hunter22hunter",
     "auto-join": "provider=aws tag_key=x secret_access_key=hunter22hunter",
+    "variable": "PGPASSWORD=hunter22 DB_PASS=hunter22 MYSQL_PWD=hunter22 SECRET_KEY=hunter22",
+    "quoted-variable": "DB_PASSWORD='a hunter22' TOKEN=\\\"b hunter22\\\"",
+    "cifs": "o=username=u,pass=ab,,hunter22,vers=3",
+    "bearer": "Authorization: Bearer hunter22",
+    "basic": '{"Authorization": "Basic hunter22"}',
+    "python": "{'password': 'a hunter22'}",
+    "camel-case": '{"dbPassword":"hunter22"}',
+    "yaml": "password: hunter22",
+    "dsn": "app:hunter22@tcp(db)/app",
+    "slash-in-url": "postgres://app:a/hunter22@db/app",
+    "at-in-url": "postgres://app:a@hunter22@db/app",
+    "user-in-url": "https://hunter22@git.example/a",
+    "signature": "https://s3.example/a?X-Amz-Signature=hunter22",
+    "mysql": "mysql -u root -phunter22",
+    "curl": "curl -u elastic:hunter22 localhost",
+    "option": "redis-server --requirepass hunter22",
+    "command": 'exec: "psql hunter22": stat psql hunter22: no such file',
+    "command-with-variable": 'exec: "A=hunter22 psql": not found',
+    "command-in-journal": r'error="exec: \"a \\\"hunter22\\\"\": stat a \"hunter22\": missing"',
+    "cut-command": 'exec: "psql hunter22',
 }
 BARE = ("0xk8z9y7cvb5", "7c37Cc8654", "pUqJrVyVRj5", "7f2c1a3e-5b6d", "MHcCAQ", "hunter22")
 
@@ -39,6 +59,7 @@ def test_whatever_looks_like_a_secret_is_taken_out(text: str) -> None:
     assert not any(each in said for each in BARE)
     assert said.startswith("before ")
     assert scrub.counts
+    assert Redactor().text(said) == said
 
 
 @pytest.mark.parametrize(
@@ -48,6 +69,10 @@ def test_whatever_looks_like_a_secret_is_taken_out(text: str) -> None:
         "node-id 5c1ef7b0-8f4c-4b55-9d0d-2d8a7c3f1e11 at 10.10.0.11:8300",
         "/var/lib/docker/swarm/certificates/swarm-node.crt",
         "gossip key a1b2c3d4",
+        "registry.example:5000/web:1@sha256:9f86d081 nginx:1.2@sha256:9f86d081",
+        "open /run/secrets/db_password: permission denied",
+        "dockerd --tlskey=/etc/docker/key.pem",
+        "docker run -u 1000:1000 -p 80:80 web",
     ],
 )
 def test_what_is_needed_to_act_stays(text: str) -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from nodeagent.diagnose.facts import parse_json_object
 from nodeagent.features.service_failures.task_logs import LogTrouble, trouble_in_log
+from nodeagent.machine.redaction import is_secret_name
 from nodeagent.machine.stored_containers import parse_timestamp
 
 MAX_LINE_LENGTH = 1000
@@ -108,7 +109,7 @@ def endpoints_in_environment(variables: Iterable[str]) -> list[Endpoint]:
     values = dict(variable.partition("=")[::2] for variable in variables)
     endpoints = []
     for name, value in values.items():
-        if re.search(r"(?i)pass|secret|token|key|no_proxy|listen|bind|public|origin", name):
+        if is_secret_name(name) or re.search(r"(?i)no_proxy|listen|bind|public|origin", name):
             continue
         prefix = re.fullmatch(r"(.+?)(?:HOST|HOSTNAME|SERVER|ADDR)", name)
         if prefix and re.fullmatch(_HOST, value):

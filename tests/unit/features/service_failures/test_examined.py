@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,42 @@ def test_an_outdated_volume_is_removed_only_if_it_has_no_data(
     found = explain(NFS, container={"Mounts": [mount]}, report=report(volumes=(volume,)))
     assert (found.kind == "volume-outdated", bool(found.fix)) == (is_outdated, has_fix)
     assert "password" not in found.cause
+
+
+@pytest.mark.parametrize(
+    ("node", "options", "is_removed"),
+    [("w1", '{"device":":/x"}', True), ("w2", '{"device":":/x"}', False), ("w1", "null", False)],
+    ids=["its-node", "another-node", "no-device"],
+)
+def test_the_removal_of_a_volume_checks_where_it_runs(
+    node: str, options: str, is_removed: bool
+) -> None:
+    driver = {"Options": {"device": ":/y"}}
+    mount = {"Type": "volume", "Source": "v", "VolumeOptions": {"DriverConfig": driver}}
+    volume = LocalVolume(name="v", options="device=:/x", has_device=True)
+    [fix] = explain(NFS, container={"Mounts": [mount]}, report=report(volumes=(volume,))).fix
+    docker = f"""docker() {{ case "$1 $2" in
+        info*) echo {node};; "volume inspect") echo '{options}';; "volume rm") echo removed;;
+    esac; }}"""
+    done = subprocess.run(["sh", "-c", f"{docker}\n{fix}"], capture_output=True, check=False)
+    assert (b"removed" in done.stdout) == is_removed
+
+
+def test_no_text_of_a_workers_report_is_in_a_command_for_another_machine() -> None:
+    texts = dict.fromkeys(("pull_error", "program", "user", "working_directory"), "forged")
+    forged = report(
+        **texts,
+        health_exit_code=1,
+        health_output="sh: forged: not found",
+        port_holders=(PortHolder(port=80, container="forged", service="forged"),),
+        volumes=(LocalVolume(name="forged", options="forged", has_device=True),),
+    )
+    node = {"Description": {"Hostname": "w1"}, "Spec": {"Role": "worker"}}
+    for error in (UNHEALTHY, EXIT_1, NFS, "No such image", "bind: address already in use"):
+        found = explain(error, report=forged, node=node)
+        elsewhere = [each for each in found.fix + found.look if not each.endswith("# on w1")]
+        assert "forged" not in str(elsewhere)
+        assert found.evidence[-1].endswith("what the worker w1 reports")
 
 
 @pytest.mark.parametrize(

@@ -266,7 +266,7 @@ def checked(*results: tuple[int, str], streak: int = 3) -> TaskReport:
 def test_a_health_check_is_explained(kind: str, results: list[tuple[int, str]], flag: str) -> None:
     said = explain(UNHEALTHY, report=checked(*results))
     assert said.kind == kind
-    assert results[0][1].strip() in said.evidence[0]
+    assert results[0][1].strip().replace("-f a", "…") in said.evidence[0]
     assert [flag in command for command in said.fix] == ([True] if flag else [])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -20,7 +21,7 @@ from nodeagent.features.service_failures.shared_records import (
     EXPIRY_S,
     FailureRecord,
     NodeReports,
-    bounded_failures,
+    list_failures,
 )
 from nodeagent.machine import records
 from nodeagent.machine.model import ABSENT, JsonObject, Op
@@ -80,8 +81,8 @@ def explain_last_task(state: SwarmState) -> list[ServiceFailure]:
     failures = []
     for task in state.tasks:
         report = state.reports.get(task["ID"])
-        cause = report.health_output if report else "unhealthy"
-        why = Explanation(kind="unhealthy", cause=cause, nodes=(WORKER,), evidence=(task["ID"],))
+        kind = "reported" if report else "unhealthy"
+        why = Explanation(kind=kind, cause=task["ID"], nodes=(WORKER,), evidence=(task["ID"],))
         failures.append(ServiceFailure(service="web", symptom="fails", explanation=why))
     return failures
 
@@ -98,8 +99,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return made
 
 
-def cause(record: FailureRecord) -> str:
-    return "".join(failure.explanation.cause for failure in record.failures)
+def kind(record: FailureRecord) -> str:
+    return "".join(failure.reason.kind for failure in record.failures)
 
 
 def test_the_node_is_asked_about_a_task_that_has_completed(cluster: Cluster) -> None:
@@ -116,10 +117,11 @@ def test_a_healthy_swarm_costs_each_manager_one_request_and_no_write(cluster: Cl
 
 
 def test_a_report_counts_for_later_tasks_and_goes_with_the_failure(cluster: Cluster) -> None:
-    assert cause(cluster.publish()) == "unhealthy"
+    assert kind(cluster.publish()) == "unhealthy"
     assert cluster.answer()
     cluster.failed, cluster.running = 2, 1  # between two crashes
-    assert cause(cluster.publish()) == "no curl, password=[redacted]"
+    assert kind(cluster.publish()) == "reported"
+    assert "no curl, password=[redacted]" in cluster.world.kv[KEYS.task_reports(WORKER)].value
     cluster.failed = 0
     cluster.pass_time(4)
     assert not cluster.publish().failures
@@ -133,7 +135,7 @@ def test_only_the_node_that_ran_the_task_is_believed(cluster: Cluster) -> None:
     write = Op("set", KEYS.task_reports("worker22"), records.dump(forged))
     cluster.world.machines["worker22"].host.consul.transact(write)
     cluster.pass_time(60)
-    assert cause(cluster.publish()) == "unhealthy"
+    assert kind(cluster.publish()) == "unhealthy"
 
 
 def test_a_crash_loop_is_seldom_written_and_never_expires(cluster: Cluster) -> None:
@@ -162,10 +164,16 @@ def test_the_record_of_the_last_release_does_not_stay(cluster: Cluster) -> None:
     assert KEYS.unschedulable_tasks not in cluster.world.kv
 
 
-def test_the_record_is_bounded_and_has_no_logs() -> None:
-    why = Explanation(kind="exit", cause="word " * 130, evidence=("word " * 130,))
+def test_the_record_is_bounded_and_earlier_releases_can_read_it() -> None:
+    why = Explanation(kind="exit", cause="private", nodes=(WORKER,), evidence=("private",))
     failure = ServiceFailure(service="", symptom="", explanation=why, log_lines=("private",))
-    failures = bounded_failures([replace(failure, service=str(number)) for number in range(120)])
-    text = records.dump(FailureRecord(failures=failures))
-    assert len(text) < 80_000
+    names = [str(number) for number in range(120)]
+    failures = list_failures(
+        [replace(failure, service=name) for name in names],
+        [{"ID": name, "Spec": {"Name": name}} for name in names],
+    )
+    text = FailureRecord(failures=failures).dump()
+    assert len(text) < 40_000
     assert "private" not in text
+    as_earlier = records.from_json(ServiceFailure, json.loads(text)["failures"][0])
+    assert as_earlier.explanation.nodes == (WORKER,)

@@ -339,7 +339,7 @@ def test_logs_are_merged_by_time(machines: Machines, capfd: Out) -> None:
     command = f"{JOURNAL} --since=@5"
     machines.off = {"server3"}
     machines.answers[command] = RemoteResult(0, "-- No entries --\n", "")
-    server_log = "6.0 a: too old\n10.5 a: first\n  more\n30.0 a: third\n"
+    server_log = "6.0 a: too old\n10.5 a: first\n  more\n30.0 a: third DB_PASS=hunter22\n"
     machines.own_answers["server1", command] = RemoteResult(0, server_log, "")
     worker_log = "20.0 b: \x1b[2Jsecond\r\x9b1m\n"
     machines.own_answers["worker1", command] = RemoteResult(0, worker_log, "")
@@ -349,7 +349,7 @@ def test_logs_are_merged_by_time(machines: Machines, capfd: Out) -> None:
         "server1  Jan 01 00:00:10 a: first",
         "server1    more",
         "worker1  Jan 01 00:00:20 b: second",
-        "server1  Jan 01 00:00:30 a: third",
+        "server1  Jan 01 00:00:30 a: third DB_PASS=[redacted]",
     ]
     assert errors.startswith("nodeagent: no log from server3: ")
 
