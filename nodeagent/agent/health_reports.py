@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass, field
 
-from nodeagent.agent import metrics
+from nodeagent.agent import catalogue_status, metrics
 from nodeagent.agent.status import StatusFile
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
@@ -55,6 +55,7 @@ class HealthReports:
             return
         if cycle.state_of(consul.STEP) in ("waiting", "failing", "changing"):
             return  # Consul is known not to answer
+        status_line = catalogue_status.status_line(cycle)
         try:
             registered = self._registered_ids(cycle)
             for name, health in zip(
@@ -62,7 +63,7 @@ class HealthReports:
             ):
                 service = service_id(name)
                 if service in registered:
-                    self.host.consul.update_ttl_check(service, health, cycle.message)
+                    self.host.consul.update_ttl_check(service, health, status_line)
         except HostError as error:
             log.debug("%s", error)
             return

@@ -1,8 +1,8 @@
 """Defines what nodes publish for each other: a digest of a baseline, and their latest changes.
 
 A digest is the part of a snapshot that should be the same on all nodes of a role, without the text
-of any file. Root on a worker can write anything, so data from another node is only shown, and never
-turned into advice.
+of any file or a firewall rule's comment. Root on a worker can write anything, so data from another
+node is only shown, and never turned into advice.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
 from nodeagent.machine import json_text
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.redaction import redact
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.machine.short_text import shorten
 
@@ -39,6 +40,8 @@ _COMPARED_IF_IN_TOPIC = ("file", "package")
 _MACHINE_SPECIFIC_FILE = re.compile(
     r"^/etc/(hosts|hostname|fstab|netplan|network|systemd/network)|\.key$"
 )
+# iptables-save leaves a single word unquoted.
+_FREE_TEXT = re.compile(r'"(?:[^"\\]|\\.)*"|(?:(?<=--comment )|(?<=-prefix ))[^\s"]+')
 _COMPARED_SYSCTLS = re.compile(
     r"net\.(bridge|ipv4\.(ip_|icmp_|conf\.(all|default)))|vm\.overcommit"
 )
@@ -85,11 +88,16 @@ def comparable_part(snapshot: Snapshot) -> Snapshot:
         if subject in snapshot:
             items = snapshot[subject].items()
             part[subject] = {
-                name: Item(item.value)
+                _without_free_text(name): Item(_without_free_text(item.value))
                 for name, item in items
                 if _is_comparable(subject, name, item)
             }
     return part
+
+
+def _without_free_text(text: str) -> str:
+    """Return a firewall rule without its comment and strings, and a mount without a password."""
+    return redact(_FREE_TEXT.sub("…", text))
 
 
 def _is_comparable(subject: str, name: str, item: Item) -> bool:

@@ -87,6 +87,7 @@ def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bo
         host.consul.transact(Op("set", keys.changes(node), last_changes))
     if spec.is_server:
         _forward_offered_digests(host, keys)
+        _rewrite_workers_digest(host, keys)
     role_key = keys.peer_digest(spec.role)
     digest = BaselineDigest.parse(host.consul.get(role_key).get(role_key, ABSENT).value)
     now = host.clock.now()
@@ -113,3 +114,12 @@ def _forward_offered_digests(host: Host, keys: KvKeys) -> None:
             packed = replace(digest, node=node, at=host.clock.now()).dump()
             writes.append(Op("set", keys.peer_digest("worker"), packed))
         host.consul.transact(*writes)
+
+
+def _rewrite_workers_digest(host: Host, keys: KvKeys) -> None:
+    """Take out of the workers' digest what only an earlier release would have published."""
+    key = keys.peer_digest("worker")
+    entry = host.consul.get(key).get(key, ABSENT)
+    digest = BaselineDigest.parse(entry.value)
+    if digest is not None and digest.dump() != entry.value:
+        host.consul.transact(Op("cas", key, digest.dump(), index=entry.index))

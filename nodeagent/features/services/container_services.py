@@ -28,6 +28,7 @@ from nodeagent.machine.published_ports_from_disk import (
     PublishedPort,
     RunningContainer,
 )
+from nodeagent.machine.redaction import redact
 
 # The interval of the TCP check on a port. That a container has stopped is noticed without it,
 # unless no agent runs here.
@@ -169,6 +170,15 @@ def is_known_setting(name: str) -> bool:
     return name in ("name", "tags", "id", "ignore") or name.startswith("check_")
 
 
+def is_for_catalogue(key: str, value: str, *, is_label: bool) -> bool:
+    """Whether a `SERVICE_` variable or label goes into a registration, which all nodes read."""
+    name, _ = parse_setting_key(key)
+    if is_known_setting(name):
+        return name in ("name", "tags", "ignore", *health_checks.SETTINGS)
+    pair = f"{name}={value}"
+    return is_label and redact(pair) == pair
+
+
 def _service_name(container: RunningContainer, port: PublishedPort, settings: Settings) -> str:
     """Return the service's name: `web`, or `web-80` if the container has several ports.
 
@@ -260,5 +270,6 @@ def _metadata_labels(labels: Iterable[tuple[str, str]], port: int) -> Iterator[t
     """Yield the name and the value of each label for this port that is not a known setting."""
     for key, value in labels:
         name, number = parse_setting_key(key)
-        if not is_known_setting(name) and number in ("", str(port)):
+        is_metadata = not is_known_setting(name) and is_for_catalogue(key, value, is_label=True)
+        if is_metadata and number in ("", str(port)):
             yield name, value

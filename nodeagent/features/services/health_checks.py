@@ -29,6 +29,13 @@ DURATION_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
 UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 MAX_DURATION_S = 366 * 86400
 
+#: The settings that a check is made from. Registrator's `check_script` and `check_cmd` are not.
+SETTINGS = (
+    *("check_http", "check_http_method", "check_https", "check_https_method", "check_tcp"),
+    *("check_grpc", "check_grpc_use_tls", "check_tls_skip_verify"),
+    *("check_interval", "check_timeout", "check_ttl", "check_initial_status"),
+)
+
 Settings = Mapping[str, str]  # by their lower-case names without SERVICE_
 
 

@@ -19,7 +19,7 @@ from nodeagent import paths
 from nodeagent.converge.cycle import Cycle
 from nodeagent.errors import HostError
 from nodeagent.features.services import drained_nodes_for_diagnose
-from nodeagent.features.services.container_services import is_known_setting, parse_setting_key
+from nodeagent.features.services.container_services import is_for_catalogue
 from nodeagent.machine import background_thread, json_text
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op, short_hostname
 from nodeagent.machine.protocols import Host
@@ -40,12 +40,11 @@ MIN_INTERVAL_S = 0.1  # between two runs: there are many events when many tasks 
 
 
 def dump(services: Iterable[RunningContainer]) -> str:
-    """Return the record of these services, without their unrelated environment variables."""
+    """Return the record of these services, with only what goes into their registrations."""
     items = []
     for service in services:
-        variables = [
-            pair for pair in service.variables if is_known_setting(parse_setting_key(pair[0])[0])
-        ]
+        variables = [pair for pair in service.variables if is_for_catalogue(*pair, is_label=False)]
+        labels = [pair for pair in service.labels if is_for_catalogue(*pair, is_label=True)]
         ports = [(port.container_port, port.protocol, port.port) for port in service.ports]
         items.append(
             {
@@ -53,7 +52,7 @@ def dump(services: Iterable[RunningContainer]) -> str:
                 "image": service.image,
                 "ports": ports,
                 "variables": variables,
-                "labels": service.labels,
+                "labels": labels,
             }
         )
     return json.dumps(sorted(items, key=lambda item: str(item["name"])))
