@@ -86,11 +86,13 @@ def add_to(verbs: Any) -> None:
         "--bundle",
         type=Path,
         metavar="FILE",
-        help="write all facts, without secrets, to check elsewhere; - for stdout",
+        help="write the facts, with secrets redacted, to check elsewhere; - for stdout",
     )
     verb.add_argument(
         "--facts", type=Path, metavar="FILE", help="check the facts of a bundle; - for stdin"
     )
+    about = "with --bundle: include what applications have logged, which may be confidential"
+    verb.add_argument("--with-logs", action="store_true", help=about)
     verb.rewrite_former_words = _with_timeout_option
     verb.allows_options_between_positionals = True
 
@@ -134,6 +136,8 @@ def run(arguments: argparse.Namespace) -> int:
         refuse_options({"--only": arguments.only}, "selects checks, and SERVICE findings: drop one")
     if arguments.timeout and not arguments.wait:
         raise UsageError("--timeout is the limit of --wait: add that")
+    if arguments.with_logs and not arguments.bundle:
+        raise UsageError("--with-logs puts applications' logs into a bundle: add --bundle FILE")
     _refuse_unknown_checks(arguments)
     if arguments.explain or arguments.list:
         _print_checks(arguments)
@@ -145,7 +149,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     facts, verdict, took_s = _collect_and_judge(arguments)
     if arguments.bundle:
-        _write_bundle(arguments.bundle, facts, verdict, took_s)
+        _write_bundle(arguments, facts, took_s)
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
             return report.EXIT_CODES[verdict.outcome]
     if arguments.service is not None:
@@ -288,18 +292,27 @@ def _read_bundle(path: Path) -> Facts:
         raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
 
 
-def _write_bundle(path: Path, facts: Facts, verdict: Verdict, took_s: float) -> None:
-    """Write facts and verdict to a file for root alone, or to standard output for `-`."""
-    from nodeagent.diagnose import bundle, report
+def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) -> None:
+    """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
+    from nodeagent.diagnose import bundle, report, run_checks
     from nodeagent.machine.adapters.files import LocalFiles
 
-    judgement = report.as_json(verdict, facts, took_s)
-    text = bundle.pack(facts, judgement)
+    path, logs = arguments.bundle, "with applications' logs"
+    if not arguments.with_logs:
+        facts = bundle.without_application_logs(facts)
+        logs = "without applications' logs (--with-logs adds them)"
+    verdict = run_checks.diagnose(facts, only=arguments.only)
+    text = bundle.pack(facts, report.as_json(verdict, facts, took_s))
     if path == Path("-"):
         sys.stdout.write(text)
-        return
-    LocalFiles().write(path, text, 0o600)
-    print(f"{path}: facts and verdict, without secrets", file=sys.stderr)
+    else:
+        LocalFiles().write(path, text, 0o600)
+    name = "the bundle" if path == Path("-") else path
+    print(
+        f"{name}: facts and verdict, {logs}. Only what looks like a secret is redacted, "
+        "so read it before you share it.",
+        file=sys.stderr,
+    )
 
 
 def _print_verdict(

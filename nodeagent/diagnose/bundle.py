@@ -1,4 +1,4 @@
-"""A bundle: the facts and the verdict of `diagnose`, without secrets, to be judged elsewhere.
+"""A bundle: the facts and the verdict of `diagnose`, redacted, to be judged elsewhere.
 
 It is one JSON object: `format`, `redactions` (how many secrets were redacted, by rule), `verdict`
 as `diagnose --json` prints it, and `facts`, which `diagnose --facts FILE` reads on any machine.
@@ -7,13 +7,21 @@ as `diagnose --json` prints it, and `facts`, which `diagnose --facts FILE` reads
 from __future__ import annotations
 
 import json
+from dataclasses import replace
+from typing import Any, cast
 
+from nodeagent.diagnose.facts.services import SERVICES
+from nodeagent.diagnose.facts.workloads import CONTAINERS
 from nodeagent.diagnose.findings import Facts
-from nodeagent.machine import json_text
+from nodeagent.features.service_failures.model import ServiceFailure
+from nodeagent.features.service_failures.on_worker import describe_code
+from nodeagent.machine import json_text, records
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.redaction import Redactor
 
 FORMAT = 1  # of the object around facts and verdict, which have versions of their own
+LEFT_OUT = "what the application has printed is only in a bundle that was made --with-logs"
+_CAUSES_WITHOUT_OUTPUT = ("exit-code", "exit-zero", "signal", "killed", "out-of-memory")
 
 
 def pack(facts: Facts, verdict: JsonObject) -> str:
@@ -28,6 +36,39 @@ def pack(facts: Facts, verdict: JsonObject) -> str:
         "facts": redacted_facts,
     }
     return json.dumps(bundle, indent=1) + "\n"
+
+
+def without_application_logs(facts: Facts) -> Facts:
+    """Return the facts without what containers and their health checks have printed."""
+    sources, unknown = dict(facts.sources), dict(facts.unknown)
+    for name, reduce in ((SERVICES.name, _reduce_services), (CONTAINERS.name, _reduce_containers)):
+        try:
+            if name in sources:
+                sources[name] = reduce(sources.pop(name))
+        except (ValueError, TypeError, KeyError):
+            unknown[name] = "it is damaged in the bundle that was read"
+    return Facts(sources, unknown)
+
+
+def _reduce_containers(containers: Any) -> Any:
+    return [{**each, "last_words": ""} for each in containers]
+
+
+def _reduce_services(services: Any) -> Any:
+    failures = [
+        {**each, "failure": _without_output(each["failure"])} for each in services["failures"]
+    ]
+    return {**services, "failures": failures}
+
+
+def _without_output(stored: JsonObject) -> JsonObject:
+    failure = records.from_json(ServiceFailure, stored)
+    why = failure.explanation
+    if not failure.log_lines and not why.kind.startswith("health-"):
+        return stored
+    cause = why.cause if why.kind in _CAUSES_WITHOUT_OUTPUT else describe_code(why.kind, why.nodes)
+    why = replace(why, cause=cause, evidence=(LEFT_OUT,))
+    return cast(JsonObject, records.to_json(replace(failure, explanation=why, log_lines=())))
 
 
 def read_facts(text: str) -> Facts:
