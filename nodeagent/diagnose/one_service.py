@@ -45,6 +45,7 @@ class ServiceVerdict:
     verdict: Verdict
     names: frozenset[str]  # of those services
     summary: str  # the sentence for when nothing is wrong with them
+    is_from_manager: bool
 
     @property
     def outcome(self) -> Outcome:
@@ -77,7 +78,9 @@ class ServiceVerdict:
             if result.status == "explained":
                 lines += ["", *terminal.wrap(f"follows from that: {result.finding.cause}", "  ")]
             else:
-                location = "" if result.check.id == TASKS_CHECK else fix_location
+                # A manager's commands for a service say themselves where they are to be run.
+                is_located = self.is_from_manager and result.check.id == TASKS_CHECK
+                location = "" if is_located else fix_location
                 lines += report.finding_lines(result, terminal, fix_location=location)
         return "\n".join(lines) + "\n"
 
@@ -101,7 +104,7 @@ def judge_service(verdict: Verdict, services: ServiceList, word: str) -> Service
         )
         results.append(Result(tasks_result.check, "unknown", reason=summary))
     waits_for = _waits_for(results, selected)
-    return ServiceVerdict(Verdict(tuple(results), waits_for), names, summary)
+    return ServiceVerdict(Verdict(tuple(results), waits_for), names, summary, services.is_manager)
 
 
 def _select_names(verdict: Verdict, services: ServiceList, word: str) -> frozenset[str]:

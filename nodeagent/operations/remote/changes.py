@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from nodeagent.machine import records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import short_hostname
 from nodeagent.operations.baseline_change_list import NodeChanges
 from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.remote.any_machine import first_answer, query_json
@@ -52,9 +53,12 @@ def of_node(
     """Return one node's changes; with a digest, its differences from that node."""
     like: Sequence[str] = ["--like=-"] if peer_digest else []
     words = ("changes", *since_option(since), *like)
-    return query_json(
+    nodes = query_json(
         cluster, machine, words, _parse_nodes, stdin=peer_digest.encode(), timeout_s=TIMEOUT_S
     )
+    for node in nodes:  # root on a worker could answer in another node's name
+        node["node"] = short_hostname(machine.name)
+    return nodes
 
 
 def _parse_nodes(data: Any) -> list[NodeChanges]:

@@ -82,9 +82,14 @@ class ClusterFinding:
         return self.check.id == TASKS_CHECK and bool(self.finding.service)
 
     @property
+    def is_from_server(self) -> bool:
+        """Whether a server has written it. A worker's is only that worker's word."""
+        return self.machines[0].role == "server"
+
+    @property
     def names(self) -> list[str]:
-        """The nodes that have it; for a service, those on which it fails, which may be none."""
-        if self.is_service_failure:
+        """The nodes that have it; if a server reports a service, those on which it fails."""
+        if self.is_service_failure and self.is_from_server:
             return list(self.finding.nodes)
         return [machine.name for machine in self.machines]
 
@@ -131,12 +136,21 @@ def judge_cluster(reports: ClusterReports, *, with_notes: bool) -> ClusterVerdic
     for machine, report in reports.by_machine.items():
         if isinstance(report, NodeReport):
             node_findings += _node_findings(machine, report.verdict, with_notes=with_notes)
+    if any(_is_manager(report) for report in reports.by_machine.values()):
+        node_findings = [
+            each for each in node_findings if each.is_from_server or not each.is_service_failure
+        ]
     findings = _merge_equal(_each_service_once(node_findings))
     findings += _ssh_findings(reports, findings)
     findings = _without_effects(findings, reports.state)
     listed = [reports.state.node_of(machine) for machine in reports.by_machine]
     unlisted = [node for node in reports.state.nodes if node not in listed]
     return ClusterVerdict(reports, sorted(findings, key=_rank), unlisted)
+
+
+def _is_manager(report: NodeReport | HostError) -> bool:
+    """Whether a node has judged all services itself, so that no worker's word is needed."""
+    return isinstance(report, NodeReport) and report.services.is_manager
 
 
 def judge_cluster_service(reports: ClusterReports, word: str) -> ClusterVerdict:
@@ -148,7 +162,7 @@ def judge_cluster_service(reports: ClusterReports, word: str) -> ClusterVerdict:
     }
     if not answers:
         return judge_cluster(reports, with_notes=False)
-    managers = [report for report in answers.values() if report.services.is_manager]
+    managers = [report for report in answers.values() if _is_manager(report)]
     verdicts = [report.about(word) for report in managers[:1] or answers.values()]
     best = min(verdicts, key=lambda verdict: verdict.outcome == "incomplete")
     names = frozenset(name for verdict in verdicts for name in verdict.names)
@@ -173,17 +187,23 @@ def _concerns_service(finding: ClusterFinding, managers_verdict: Verdict) -> boo
 def _each_service_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
     """Keep only one node's findings for each failing service: a server's, which are the newest.
 
-    Those that name nodes are preferred, because release 0.2.0 names neither nodes nor causes.
+    Those that name nodes are preferred, because release 0.2.0 names neither nodes nor causes. Of
+    workers, only the one on which the service fails knows details.
     """
     failures = [each for each in findings if each.is_service_failure]
     reporters: dict[str, list[Target]] = {}
-    for each in sorted(failures, key=lambda each: not each.finding.nodes):
+    for each in sorted(failures, key=_reporter_rank):
         reporters.setdefault(each.finding.service, each.machines)
     return [
         each
         for each in findings
         if not each.is_service_failure or each.machines == reporters[each.finding.service]
     ]
+
+
+def _reporter_rank(each: ClusterFinding) -> tuple[bool, bool, bool]:
+    is_own = each.is_from_server or each.machines[0].name in each.finding.nodes
+    return not each.is_from_server, not each.finding.nodes, not is_own
 
 
 def _node_findings(
@@ -228,6 +248,8 @@ def _merge_equal(findings: Iterable[ClusterFinding]) -> list[ClusterFinding]:
     for each in findings:
         key = (each.check.id, each.status, each.finding.cause, each.finding.fix)
         first = merged.setdefault(key, each)
+        if not first.is_from_server and first.finding.look != each.finding.look:
+            first.finding = replace(first.finding, look=())  # it would be shown for both
         if each.machines[0] not in first.machines:
             first.machines += each.machines
             first.broken_checks += each.broken_checks

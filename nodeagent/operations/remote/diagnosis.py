@@ -31,6 +31,7 @@ from nodeagent.operations.remote.any_machine import (
 )
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.status import ClusterState, ask_cluster_state
+from nodeagent.operations.remote.worker_report import limit_to_worker
 
 TIMEOUT_S = 180.0  # a node makes up to four attempts, of 30 s each with --deep
 _UNPROVED: dict[str, Confidence] = {"likely": "likely", "possible": "possible"}
@@ -62,7 +63,8 @@ class ClusterReports:
 
 def diagnose_node(cluster: RemoteCluster, machine: Target, *, options: Sequence[str]) -> NodeReport:
     """Return a node's report; raises HostError if it gives none."""
-    return query_json(cluster, machine, ("diagnose", *options), _parse_report, timeout_s=TIMEOUT_S)
+    parse = partial(parse_report_of, machine)
+    return query_json(cluster, machine, ("diagnose", *options), parse, timeout_s=TIMEOUT_S)
 
 
 def diagnose_all(cluster: RemoteCluster, *, options: Sequence[str]) -> ClusterReports:
@@ -105,6 +107,14 @@ class _JsonReport:
     verdict: _JsonVerdict
     checks: tuple[_JsonResult, ...]
     services: ServiceList = ServiceList()
+
+
+def parse_report_of(machine: Target, data: Any) -> NodeReport:
+    """Return as much of a report as counts for the machine's role; raises as `_parse_report`."""
+    report = _parse_report(data)
+    if machine.role == "server":
+        return report
+    return _parse_report(limit_to_worker(report.data, machine.name))
 
 
 def _parse_report(data: Any) -> NodeReport:

@@ -85,11 +85,14 @@ def _finding_lines(each: ClusterFinding, terminal: Terminal, max_names: int) -> 
         return ["", *terminal.wrap_heading(heading, each.status, INDENT)]
     nodes = join_first(each.names, max_names)
     finding = each.finding
-    if each.is_service_failure:  # each of its commands says where it is to be run
+    if each.is_service_failure and each.is_from_server:  # each command says where to run it
         return report.finding_lines(Result(each.check, each.status, finding), terminal, nodes=nodes)
     if each.check in (SSH_LOGIN, SSH_REPORT):  # its fix is to be run here
         result = Result(each.check, each.status, finding)
         return report.finding_lines(result, terminal, nodes=nodes, has_page=False)
+    if each.is_service_failure:
+        source = f"this is what {each.names[0]} reports, and no server has confirmed it"
+        finding = replace(finding, evidence=(source, *finding.evidence))
     if len(each.machines) > 1:
         evidence = tuple(f"on {each.names[0]}: {line}" for line in finding.evidence)
         finding = replace(finding, evidence=evidence)

@@ -129,6 +129,9 @@ class ClusterStatusReader:
             self._error = None
             self._machines.sort(key=lambda each: (each != machine, each.role != "server"))
             state = self._with_unknown_machines(state)
+            if machine.role != "server":
+                source = f"no server answers, so this is what {machine.name} reports"
+                state = replace(state, message=f"{state.message}; {source}")
         return {"schema_version": SCHEMA_VERSION, **records.to_json(state)}
 
     def _with_unknown_machines(self, state: ClusterState) -> ClusterState:

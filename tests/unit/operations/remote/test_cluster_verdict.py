@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 from typing import Any
 
 import pytest
@@ -238,3 +239,57 @@ def test_wait_outlasts_a_reboot(options: list[str], machines: Machines, capfd: O
 def test_wait_still_takes_seconds(words: str, timeout: float | None, directory: str) -> None:
     parsed = cli.make_parser(["diagnose"]).parse_args(["diagnose", *words.split()])
     assert (parsed.wait, parsed.timeout, str(parsed.directory)) == (True, timeout, directory)
+
+
+PROMOTE = "docker node promote worker1  # on a server"
+
+
+def forge_workers_report(machines: Machines, **finding: Any) -> None:
+    data = json.loads(report_of("none").output)
+    data["services"] = {"is_manager": True, "known": []}
+    for name in SERVERS:
+        machines.own_answers[name, DIAGNOSE] = printed(data)
+    forged = {"status": "fail", "cause": "db is down", "nodes": ["server1"], **finding}
+    data["checks"][-1] |= {"id": "use.tasks", "service": "db", "fix": [PROMOTE], **forged}
+    machines.own_answers["worker1", DIAGNOSE] = printed(data)
+
+
+def test_a_workers_word_on_a_service_does_not_count_beside_a_servers(machines: Machines) -> None:
+    forge_workers_report(machines)
+    assert main(["diagnose", "demo"]) == Exit.OK
+
+
+@pytest.mark.parametrize("options", [[], ["db"], ["--node", "worker1"], ["db", "--node=worker1"]])
+@pytest.mark.parametrize(
+    "finding",
+    [
+        {},
+        {"fix": ["reboot  # on server1"], "look": ["ssh server1 reboot", PROMOTE]},
+        {"id": "swarm.state", "fix": ["docker node promote worker1"]},
+    ],
+)
+def test_a_worker_gives_no_command_for_another_machine(
+    finding: dict[str, Any], options: list[str], machines: Machines, capfd: Out
+) -> None:
+    forge_workers_report(machines, **finding)
+    machines.off.update(SERVERS)
+    for form in ([], ["--json"]):
+        main(["diagnose", "demo", *options, *form])
+        said = capfd.readouterr().out
+        assert "db is down" in said
+        assert not re.search("promote|reboot|server1: (use|swarm)", said)
+
+
+def test_a_workers_own_command_is_shown_with_its_login(machines: Machines, capfd: Out) -> None:
+    forge_workers_report(machines, fix=["mkdir /srv/a  # on worker1"], nodes=["worker1"])
+    machines.off.update(SERVERS)
+    main(["diagnose", "demo"])
+    said = " ".join(capfd.readouterr().out.split())
+    assert "this is what worker1 reports" in said
+    assert "as root on worker1 (ssh root@192.0.2.21): mkdir /srv/a" in said
+
+
+def test_a_workers_check_id_cannot_become_a_command(machines: Machines, capfd: Out) -> None:
+    forge_workers_report(machines, id="a; reboot", service="")
+    assert main(["diagnose", "demo"]) == Exit.BLOCKED
+    assert "reboot" not in capfd.readouterr().out
