@@ -58,7 +58,7 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK if arguments.plan else Exit.BLOCKED
     question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
     confirm(question, is_confirmed=arguments.yes)
-    _uninstall(cluster, nodes)
+    _uninstall(cluster, nodes, is_forced=arguments.force)
     return Exit.OK
 
 
@@ -71,7 +71,9 @@ def _command_to_do_it(arguments: argparse.Namespace) -> str:
     return shlex.join([*words, "--yes"])
 
 
-def _uninstall(cluster: RemoteCluster, nodes: Mapping[Target, NodeState]) -> None:
+def _uninstall(
+    cluster: RemoteCluster, nodes: Mapping[Target, NodeState], *, is_forced: bool
+) -> None:
     from nodeagent.machine.adapters.pki import LocalPki
     from nodeagent.operations.adoption.over_ssh import Adopter
     from nodeagent.operations.provision import cluster_key
@@ -81,7 +83,7 @@ def _uninstall(cluster: RemoteCluster, nodes: Mapping[Target, NodeState]) -> Non
 
     def remove_node(machine: Target) -> None:
         pusher = make_pusher(open_cluster(directory.path, cluster.client))  # with the shorter list
-        remove.remove_machine(pusher, machine.name, is_destroyed=False, is_plan=False)
+        remove.remove_machine(pusher, remove.RemoveRequest(machine.name, is_forced=is_forced))
 
     def undo_adoption(adopted: Sequence[Target]) -> None:
         adopter = Adopter(make_bootstrap(directory.path), directory.cluster_name(), say)
