@@ -38,7 +38,7 @@ def in_swarm(host: Host) -> tuple[MissingVolume, ...] | None:
 def sentence(volumes: Sequence[MissingVolume] | None) -> str:
     """Say that these are in no backup; "" if there are none. None stands for unknown ones."""
     if volumes is None:
-        return "volumes are in no backup (a server can name them)"
+        return "volumes are in no backup"
     if not volumes:
         return ""
     names = [f"{each.source} of {each.service}" for each in volumes[:MAX_NAMES]]

@@ -36,14 +36,14 @@ def list_on(machine: Machine) -> listing.BackupListing:
     return listing.read(BackupJob(machine.spec, machine.host, Mock()))
 
 
-def test_a_server_lists_them_and_a_worker_says_whom_to_ask() -> None:
+def test_a_server_lists_them_and_a_worker_says_it_without_names() -> None:
     machines = with_database()
     on_server, on_worker = list_on(machines["server11"]), list_on(machines["worker21"])
     assert SENTENCE in listing.lines(on_server)
     assert records.to_json(on_server)["not_backed_up"] == [
         {"service": "db", "kind": "volume", "source": "shop_data"}
     ]
-    assert "volumes are in no backup (a server can name them)" in listing.lines(on_worker)
+    assert "volumes are in no backup" in listing.lines(on_worker)
 
 
 def test_diagnose_names_them_as_no_fault() -> None:

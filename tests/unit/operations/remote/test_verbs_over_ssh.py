@@ -313,7 +313,7 @@ def test_each_command_says_that_volumes_are_in_no_backup(
     of_older_release = backup_list(BACKUP)
     volumes = [{"service": "shop_db", "kind": "volume", "source": "shop_data"}]
     of_this_release = printed({**json.loads(of_older_release.output), "not_backed_up": volumes})
-    for answer, end in ((of_older_release, " ("), (of_this_release, ": shop_data of shop_db\n")):
+    for answer, end in ((of_older_release, "\n"), (of_this_release, ": shop_data of shop_db\n")):
         machines.answers["backup --json"] = answer
         assert main(["backup", "demo", *options.split()]) == Exit.OK
         assert f"volumes are in no backup{end}" in "".join(capfd.readouterr())
