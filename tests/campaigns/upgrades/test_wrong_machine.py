@@ -151,6 +151,13 @@ def test_a_clone_knows_the_worker_after_a_rotation_of_the_ca(owner: Owner) -> No
     owner.must("nodeagent status copy --node birch --wait --timeout 60")
 
 
+@pytest.mark.parametrize("verb", ["reset --force --drop-secrets", "secrets forget birch"])
+def test_a_node_asks_on_a_terminal(owner: Owner, verb: str) -> None:
+    said = owner.made["alder"].sh(f"! echo no | script -qec 'nodeagent {verb}' /dev/null")
+    assert "[y/N]" in said
+    assert "nothing was changed" in said
+
+
 def test_uninstall_keeps_the_key_whatever_the_directory_had(owner: Owner) -> None:
     owner.create_other_cluster()
     owner.must("nodeagent backup demo --now && : >demo/secrets.json")
