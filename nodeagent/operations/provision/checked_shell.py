@@ -110,6 +110,11 @@ class CheckedShell:
             return ""
         return self._directory.cluster_name()
 
+    @cached_property
+    def _expects_keys(self) -> bool:
+        is_described = bool(self._listed and self._directory.cluster_yaml().content)
+        return bool(self._recorded) or (is_described and not self._directory.has_security_off())
+
     # -- asking
 
     @contextlib.contextmanager
@@ -185,15 +190,12 @@ class CheckedShell:
             return True
         if any(short_hostname(other.name) == identity.name for other in self._listed):
             return False
-        if not identity.is_node and not line.has_separate_address:
-            return True  # a line for `bootstrap`, which says nothing that could be compared
-        return line.address in identity.addresses
+        # A line without an ADDRESS of its own, as one for `bootstrap`, has nothing to compare.
+        return not line.has_separate_address or line.address in identity.addresses
 
     def _check_keys(self, login: str, identity: MachineIdentity) -> None:
         if not identity.fingerprints:  # if its keys are damaged, `diagnose` has to reach it
-            if identity.has_security_off and not self._directory.has_security_off():
-                self._ask_servers()
-            if identity.has_security_off and self._known:
+            if identity.has_security_off and self._expects_keys:
                 raise self._foreign(login, "is a node of another cluster, which has no security")
             return
         if not self._recorded and self._directory.has_security_off():

@@ -136,6 +136,19 @@ def test_a_directory_without_a_list_learns_a_rotated_ca_from_the_named_machines(
     assert client.reached == ["b"]
 
 
+def test_a_directory_with_security_reaches_no_node_without() -> None:
+    server = replace(ALDER, spec="cluster: demo\nsecurity: off", fingerprints=())
+    with pytest.raises(WrongMachine, match="which has no security"):
+        shell_for(Client({"a": server}), {}).call("a", "reboot", timeout_s=1)
+
+
+def test_an_interrupted_bootstrap_reaches_its_new_node_behind_nat() -> None:
+    client = Client({"b": replace(BIRCH, hostname="vps7")})
+    listed = {"machines.txt": "NAME LOGIN ADDRESS ROLE\nbirch b\n"}
+    shell_for(client, RECORD | listed).call("b", "true", timeout_s=1)
+    assert client.reached == ["b"]
+
+
 def test_a_directory_without_security_reaches_no_node_with_keys() -> None:
     shell = shell_for(Client({"a": ALDER}), {"cluster.yaml": "cluster: demo\nsecurity: off"})
     with pytest.raises(WrongMachine, match="has keys"):
