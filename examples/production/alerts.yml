@@ -13,6 +13,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready: run nodeagent diagnose there"
 
+      - alert: RestartPostponed
+        expr: nodeagent_postponed
+        for: 1h
+        annotations:
+          summary: "{{ $labels.instance }} waits to restart or update: run nodeagent diagnose there"
+
       - alert: AgentSilent
         expr: >-
           up{job="node"} == 1 unless on (instance)

@@ -14,6 +14,7 @@ from typing import get_args
 from nodeagent import __version__, paths
 from nodeagent.agent.status import Status
 from nodeagent.converge.cycle import State
+from nodeagent.converge.reason_codes import POSTPONED_CODES
 from nodeagent.machine.protocols import Host
 
 NODE_STATES = ("ready", "waiting", "blocked", "paused")
@@ -55,6 +56,12 @@ def render(about: Labels, status: Status, expiry_times: Mapping[str, float]) -> 
     for name, step in status["steps"].items():
         step_states += _state_samples({"step": name}, get_args(State), step["state"])
     lines += _family("step_state", "1 for the state that each step is in.", step_states)
+
+    postponed: list[Sample] = []
+    for name, step in status["steps"].items():
+        if step.get("code") in POSTPONED_CODES:
+            postponed.append(({"step": name, "reason": step["code"]}, 1))
+    lines += _family("postponed", "1 for a step whose restart or update has to wait.", postponed)
 
     ready_s: list[Sample] = []
     if status["ready_s"] is not None:

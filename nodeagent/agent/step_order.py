@@ -12,6 +12,7 @@ from nodeagent.features.updates import step as updates
 from nodeagent.steps.classic import engine_credentials, engine_port
 from nodeagent.steps.consul import acl, quorum, register_node_services, secret_files
 from nodeagent.steps.consul import step as consul
+from nodeagent.steps.disruption.guard import guarded
 from nodeagent.steps.engine import rolling_restart
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.node import dns, enable_memory_cgroup, identity, metadata_block
@@ -20,8 +21,7 @@ from nodeagent.steps.node.wait_for_packages import after_packages
 from nodeagent.steps.swarm import manage_members, node_labels
 from nodeagent.steps.swarm import step as swarm
 
-STEPS: tuple[AnyStep, ...] = (
-    identity.STEP,
+_LATER_STEPS: tuple[AnyStep, ...] = (
     defer_while_as_found(enable_memory_cgroup.STEP),
     secret_files.STEP,
     defer_while_as_found(dns.STEP),
@@ -42,3 +42,5 @@ STEPS: tuple[AnyStep, ...] = (
     after_packages(updates.STEP),
     image_gc.STEP,
 )
+# `identity` stops only daemons that run on the wrong state, and that must not wait for anything.
+STEPS: tuple[AnyStep, ...] = (identity.STEP, *map(guarded, _LATER_STEPS))

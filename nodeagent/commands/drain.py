@@ -28,7 +28,7 @@ def add_to(verbs: Any) -> None:
     actions.add_argument(
         "--force",
         action="store_true",
-        help="drain it even if the new task of a service does not run",
+        help="drain it even if a service has data there, or its new task does not run",
     )
     parser.add_argument(
         "--timeout",
@@ -47,6 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
     directory, node_name = _cluster_and_node(arguments)
     if directory is None:
         require_root("drain")
+    from nodeagent.steps.disruption.answer import data_objection
     from nodeagent.steps.records import drain_records
 
     if arguments.timeout > drain_records.MAX_MOVE_TIMEOUT_S:
@@ -67,6 +68,11 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK
     if answer.state == "stopped":
         drainer.cancel_request()
+        if objection := data_objection(answer.local_data):
+            print(
+                objection.describe(f"To drain it regardless: sudo nodeagent drain --force {node}")
+            )
+            return Exit.BLOCKED
         say(f"{node} keeps its tasks: {answer.message}")
         say(f"correct that; or: sudo nodeagent drain --force {node}")
         return Exit.BLOCKED

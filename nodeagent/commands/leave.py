@@ -37,6 +37,11 @@ def add_to(verbs: Any) -> None:
         action="store_true",
         help="leave even if the cluster's servers would lose their quorum, or have none",
     )
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="leave even if a service has data here, or its new task does not run",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -50,7 +55,9 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.operations.leave import leave_cluster
 
     step = leave_cluster.leave_step(
-        without_quorum=arguments.without_quorum, attempt=str(time.time_ns())
+        without_quorum=arguments.without_quorum,
+        is_forced=arguments.force,
+        attempt=str(time.time_ns()),
     )
     loop = make_loop(arguments, status.ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)

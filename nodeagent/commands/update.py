@@ -42,12 +42,16 @@ def add_to(verbs: Any) -> None:
         help="do not wait for the window; for all nodes, but on a worker only for that one",
     )
     parser.add_argument("--json", action="store_true", help="what is due, as JSON")
+    about = "with --now: update a node even if a service could start elsewhere without its data"
+    parser.add_argument("--force", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0; raises RefusedError where the spec asks for no updates."""
     if arguments.now and arguments.json:
         raise UsageError("--now lists nothing, so --json has no use: drop one")
+    if arguments.force and not arguments.now:
+        raise UsageError("--force has no use without --now: add that, or drop it")
     if arguments.directory is not None:
         _run_over_ssh(arguments)
         return Exit.OK
@@ -55,14 +59,18 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.converge import pause
     from nodeagent.machine.adapters.local_host import local_host
     from nodeagent.operations import update_list
+    from nodeagent.steps.records.update_records import FORCED_SUFFIX
 
     host = local_host()
     spec = spec_with_updates(host)
     if arguments.now:
         pause.refuse_if_paused(host.files)
+        if not arguments.force:
+            _refuse_if_data_at_risk(spec, host)
         if not spec.is_server:  # a server's request makes all nodes check by themselves
             _check_for_updates(host)
-        host.files.write(paths.UPDATE_REQUESTED, str(host.clock.now()), 0o600)
+        request = f"{host.clock.now()}{FORCED_SUFFIX if arguments.force else ''}"
+        host.files.write(paths.UPDATE_REQUESTED, request, 0o600)
         nodes = "all nodes, one after another" if spec.is_server else "this node"
         print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
@@ -71,12 +79,21 @@ def run(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
+def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
+    """A server's view has the services of all nodes, and a worker's its own."""
+    from nodeagent.steps.disruption import answer, observe
+
+    objection = answer.data_objection(observe.own_swarm_view(spec, host).local_data)
+    if objection is not None:
+        raise RefusedError(objection.describe(answer.FORCE_ADVICE))
+
+
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
     from nodeagent.operations.remote import updates
 
     cluster = open_cluster(arguments.directory)
     if arguments.now:
-        updates.request_now(cluster)
+        updates.request_now(cluster, is_forced=arguments.force)
     else:
         _print_list(updates.read(cluster), is_json=arguments.json)
 

@@ -556,6 +556,7 @@ class ChangeSwarmNode:
     role: str = ""  # manager | worker; "": as it is
     availability: str = ""  # active | pause | drain; "": as it is
     labels: Mapping[str, str] = field(default_factory=dict)
+    is_forced: bool = False  # drain it even if services have data there
 
     def __str__(self) -> str:
         return self.reason

@@ -26,7 +26,7 @@ from nodeagent.converge.changes import (
     leaves_consul_alone,
     leaves_daemons_alone,
 )
-from nodeagent.converge.plan import AnyStep, Plan
+from nodeagent.converge.plan import AnyStep, Plan, Step
 from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.errors import HostError, without_tokens
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
@@ -262,7 +262,7 @@ def _run_step(
         for _ in range(MAX_ROUNDS):
             host.systemd.notify(WATCHDOG="1")
             state = step.observe(spec, observed.cached)
-            plan = step.diff(spec, state)
+            plan = step.guard(spec, observed.cached, step.diff(spec, state))
             if not plan.changes:
                 result = _result_without_changes(step, plan)
                 return replace(result, changes=changes_made)
@@ -335,12 +335,13 @@ def undo_steps(
     """Restore the machine's original configuration, last step first, as far as each step can.
 
     Steps without `undo` are left out. Nothing is held: a step that fails stops no other one.
+    No guard is asked, since the node has left its Swarm or has been drained.
     """
     results = []
     for step in reversed(steps):
         if step.undo is None:
             continue
-        undo_step = replace(step, diff=step.undo)
+        undo_step = Step(step.name, (), step.observe, step.undo, is_vital=step.is_vital)
         result = _run_step(undo_step, spec, _ObservedHost(host), progress, apply or apply_change)
         results.append(result)
         progress(result)
@@ -371,7 +372,7 @@ def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Pr
         if all(required and required.is_done for required in required_plans):
             try:
                 state = step.observe(spec, cached)
-                plan = step.diff(spec, state)
+                plan = step.guard(spec, cached, step.diff(spec, state))
             except HostError as error:
                 failure = str(error)
             except Exception as error:

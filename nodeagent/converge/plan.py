@@ -102,6 +102,8 @@ class Step(Generic[Observed]):
     undo: Callable[[NodeSpec, Observed], Plan] | None = None  # restores what the owner had
     is_vital: bool = True  # False: an error in this step is retried, and the node is ready anyway
     is_in_status_line: bool = False  # its summary is part of the status line of a ready node
+    # Returns the plan of `diff`, or another one if it must not be carried out now. It only reads.
+    guard: Callable[[NodeSpec, Host, Plan], Plan] = lambda _spec, _host, plan: plan
 
     def wrap(
         self,

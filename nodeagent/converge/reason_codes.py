@@ -12,6 +12,9 @@ ReasonCode = Literal[
     "locked-by-other-process",  # another nodeagent is in a round on this machine
     "memory-accounting-off",
     "swap-accounting-off",
+    # Of a restart, a reboot, a drain or an update that is postponed
+    "quorum-at-risk",  # another server is missing
+    "local-data",  # a service could start on another node, without its data
     # Of Consul
     "other-consul-running",  # a Consul that is not this node's has its ports
     "certificate-invalid",  # missing, for another node, expired, or not valid yet
@@ -28,3 +31,4 @@ ReasonCode = Literal[
     "swarm-locked",  # by autolock, until `docker swarm unlock`
     "container-not-running",  # one of a classic Swarm's own
 ]
+POSTPONED_CODES: tuple[ReasonCode, ...] = ("quorum-at-risk", "local-data")

@@ -49,6 +49,7 @@ class SetSwarmNode:
     availability: str
     labels: Mapping[str, str]
     reason: str
+    is_forced: bool = False  # drain it even if services have data there
 
     def __str__(self) -> str:
         return self.reason

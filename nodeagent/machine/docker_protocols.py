@@ -72,6 +72,9 @@ class SwarmEngine(Protocol):
         The value for each is the Engine's error message.
         """
 
+    def volumes(self) -> tuple[JsonObject, ...]:
+        """Return the entries of `GET /volumes`. Their options may have passwords."""
+
     def has_tasks(self) -> bool:
         """Whether a container of any service of the Swarm runs here."""
 

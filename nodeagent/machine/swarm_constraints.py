@@ -1,6 +1,6 @@
 """Evaluates placement constraints as swarmkit's manager/constraint/constraint.go does.
 
-tests/contract/test_placement.py holds this to a real Swarm.
+tests/campaigns/versions/test_placement.py holds this to a real Swarm.
 """
 
 from __future__ import annotations

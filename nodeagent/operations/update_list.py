@@ -86,7 +86,7 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
         due_by_node=due_by_node,
         next_action=_next_action(spec, state),
         updating_node=state.slot.node,
-        stop_reason=state.slot.problem,
+        stop_reason=_stop_reason(state),
     )
 
 
@@ -108,10 +108,18 @@ def text(updates: UpdateList, columns: int) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _stop_reason(state: rolling_update.RollingUpdateState) -> str:
+    """Return why the updates have stopped, with the node's own error; "" if they have not."""
+    report = state.reports.get(state.slot.node)
+    if state.slot.problem and report is not None and report.error:
+        return f'{state.slot.problem} (it reports "{report.error}")'
+    return state.slot.problem
+
+
 def _next_action(spec: NodeSpec, state: rolling_update.RollingUpdateState) -> NextAction:
     slot = state.slot
     if slot.problem:
-        message = f"updates have stopped: {slot.problem}; once that is fixed:"
+        message = f"updates have stopped: {_stop_reason(state)}; once that is fixed:"
         return NextAction(message, UPDATE_NOW_COMMAND)
     if slot.node:
         return NextAction(f"{slot.node} is updated now")

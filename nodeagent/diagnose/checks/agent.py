@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent import paths
+from nodeagent.converge.reason_codes import POSTPONED_CODES
 from nodeagent.diagnose.facts import since_boot_s
 from nodeagent.diagnose.facts.common import CLOCK, SPEC, STATUS, UNITS, AgentStatus
 from nodeagent.diagnose.facts.steps import STEPS, StepFacts
@@ -182,6 +183,8 @@ def _check_status(facts: Facts) -> Iterator[Finding]:
     status = facts[STATUS]
     if status.get("state") in (None, "ready", "paused"):
         return
+    if steps and steps[0].get("code") in POSTPONED_CODES:
+        return  # swarm.postponed reports it
     stuck_s = _seconds_without_progress(status, facts[CLOCK]["now"])
     if stuck_s > MAX_STUCK_S:
         step_lines = [

@@ -17,6 +17,8 @@ from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.durations import format_duration
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import SwarmNode
+from nodeagent.steps.disruption import answer
+from nodeagent.steps.disruption.local_data import LocalData
 from nodeagent.steps.records import drain_records
 from nodeagent.steps.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
 from nodeagent.steps.swarm import swarm_nodes
@@ -36,6 +38,7 @@ class Drain:
     workloads: Sequence[Workload]  # all of the Swarm
     now: float  # in s since 1970
     has_attachments: bool  # a standalone container on it is on an overlay network
+    local_data: Sequence[LocalData]  # of this node
 
     @cached_property
     def cordon(self) -> Cordon | None:
@@ -43,6 +46,18 @@ class Drain:
         cordon = Cordon.from_node(self.node)
         is_ours = cordon is not None and self.request is not None and cordon.id == self.request.id
         return cordon if is_ours else None
+
+    @property
+    def is_forced(self) -> bool:
+        return self.request is not None and self.request.is_forced
+
+    @property
+    def objection(self) -> answer.Objection | None:
+        """Why the node must not be drained now; None if it may, or is drained already."""
+        if self.node.availability == "drain":
+            return None
+        view = answer.ClusterView(local_data=self.local_data)
+        return answer.objection(view, self.node.name, "drain", is_forced=self.is_forced)
 
     @property
     def cause(self) -> str:
@@ -58,8 +73,7 @@ class Drain:
     @property
     def is_stopped(self) -> bool:
         """Whether the drain is abandoned, because it would degrade a service."""
-        is_forced = self.request is not None and self.request.is_forced
-        return self.cordon is not None and bool(self.cordon.problem) and not is_forced
+        return self.cordon is not None and bool(self.cordon.problem) and not self.is_forced
 
     @property
     def is_paused(self) -> bool:
@@ -114,9 +128,8 @@ class Drain:
             return "drain"
         if self.has_attachments:
             return self.cordon.original_availability
-        local_services = [each for each in self.workloads if self.node.id in each.running_by_node]
-        has_data = any(map(self._stays_with_its_data, local_services))
-        return self.cordon.original_availability if has_data or not self.target_nodes else "drain"
+        keeps_tasks = self.local_data or not self.target_nodes
+        return self.cordon.original_availability if keeps_tasks else "drain"
 
     def has_moved(self, workload: Workload) -> bool:
         """Whether the service was updated for this drain."""
@@ -146,7 +159,7 @@ class Drain:
         """Whether the node is only rebooted, and the service would start elsewhere without data."""
         if self.cordon is None or self.cordon.reason != drain_records.REBOOT:
             return False
-        return workload.is_replicated and workload.has_writable_mount and not workload.constraints
+        return any(each.service == workload.name for each in self.local_data)
 
 
 def is_usable(node: SwarmNode) -> bool:
@@ -184,25 +197,36 @@ def _plan_node(
             yield _uncordon(node)
         return
     if cordon is None:
-        yield _pause(node, request, drain.now)
+        if drain.objection is None:
+            yield _pause(node, request, drain.now)
         return
     if node.availability != cordon.availability:
         yield _accept_manual_availability(node, cordon)
+        return
+    if drain.is_paused and drain.objection and not cordon.problem:  # it has lost a constraint
+        stopped = replace(cordon, problem=drain.objection.message)
+        yield _write_cordon(node, stopped, f"record that {node.name} has to keep its tasks")
         return
     checked = _with_unmovable_services(drain, cordon, is_swarm_stable=is_swarm_stable)
     if checked != cordon:
         names = ", ".join(sorted(checked.unmovable.keys() - cordon.unmovable.keys()))
         yield _write_cordon(node, checked, f"record that {names} cannot move off {node.name}")
         return
-    if not drain.is_paused or any(map(drain.has_moved, updated)):
-        return
+    if drain.is_paused and not any(map(drain.has_moved, updated)):
+        yield from _end_pause(drain, cordon)
+
+
+def _end_pause(drain: Drain, cordon: Cordon) -> Iterator[Change]:
+    """Drain a paused node once its services have moved, or let it keep its tasks."""
+    node = drain.node
     availability = drain.final_availability
     if availability == cordon.availability or (drain.awaited_services and not drain.is_stopped):
         return
     reason = f"keep the tasks on {node.name}: {cordon.problem or 'it is only rebooted'}"
     if availability == "drain":
         reason = f"drain {node.name}"
-    yield _write_cordon(node, replace(cordon, availability=availability), reason)
+    labels = replace(cordon, availability=availability).added_to(node.labels)
+    yield SetSwarmNode(node, availability, labels, reason, drain.is_forced)
 
 
 def _pause(node: SwarmNode, request: DrainRequest, now: float) -> Change:
@@ -259,13 +283,16 @@ def _with_unmovable_services(drain: Drain, cordon: Cordon, *, is_swarm_stable: b
 
 
 def _move_failure(drain: Drain, workload: Workload) -> str:
-    """Return why a service's move has failed; "" as long as it may still succeed."""
+    """Return why a service's move has failed; "" as long as it may still succeed.
+
+    A worker reads this, so it does not quote the Swarm's errors, which may have a password.
+    """
     assert drain.request is not None
     if workload.refusal:
-        return f"the Swarm refuses to update it ({workload.refusal})"
+        return "the Swarm refuses to update it"
     is_own_update = drain.has_moved(workload) and workload.valid_record is not None
-    if is_own_update and workload.move_error:
-        return f"its new task fails ({workload.move_error})"
+    if is_own_update and workload.has_move_failed:
+        return f"its new task fails (on a server: docker service ps --no-trunc {workload.name})"
     is_stuck = workload.service.is_paused or not drain.is_within_timeout
     if workload.is_being_deployed and is_stuck and not is_own_update:
         return "its deployment has not ended"
@@ -278,7 +305,10 @@ def drain_status(drain: Drain, updated: Sequence[Workload]) -> DrainStatus | Non
     """Return the progress of a drain; None before it has begun."""
     cordon, node = drain.cordon, drain.node
     if cordon is None:
-        return None
+        objection = drain.objection
+        if drain.request is None or objection is None:
+            return None
+        return DrainStatus(drain.request.id, "stopped", objection.message, objection.local_data)
     awaited = [workload for workload in updated if drain.has_moved(workload)]
     if drain.is_stopped:
         is_over = not awaited and node.availability == cordon.original_availability

@@ -21,6 +21,7 @@ from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine import records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entry, SwarmNode
+from nodeagent.steps.disruption.local_data import LocalData
 from nodeagent.steps.records.kv_keys import KvKeys
 
 NODE_CHANGE_DELAY_S = 60  # after nodes have come or gone: more may be about to
@@ -46,6 +47,7 @@ class Rebalancer:
     entry: Entry  # holds the `RebalanceRecord`
     swarm: Sequence[SwarmNode]
     workloads: Sequence[Workload]
+    local_data: Sequence[LocalData]
     boot_id: str  # of this server: while it was off, all nodes may have been away, too
     now: float  # in s since 1970
 
@@ -72,7 +74,9 @@ class Rebalancer:
             load.update(
                 {id_: count for id_, count in workload.running_by_node.items() if id_ in usable}
             )
-        uneven = {each.service.id for each in self.workloads if _is_uneven(each, usable, load)}
+        with_data = {each.service for each in self.local_data}
+        movable = [each for each in self.workloads if each.name not in with_data]
+        uneven = {each.service.id for each in movable if _is_uneven(each, usable, load)}
         tried = {id_: sums for id_, sums in record.tried.items() if id_ in uneven}
         for workload in self.workloads:
             id_ = workload.service.id
@@ -108,7 +112,7 @@ def _is_uneven(workload: Workload, usable: Mapping[str, SwarmNode], load: Counte
     The Swarm takes the node with the fewest tasks of the service, then with the fewest of all.
     """
     suitable = [id_ for id_, node in usable.items() if workload.may_run_on(node)]
-    if not suitable or not workload.is_start_first or workload.has_writable_mount:
+    if not suitable or not workload.is_start_first:
         return False
     running = workload.running_by_node
     ordered = sorted(suitable, key=lambda id_: (running[id_], load[id_], id_))

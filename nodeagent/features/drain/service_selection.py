@@ -74,7 +74,7 @@ def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> 
     record = workload.record
     if record is None or saved_rollback_specs.PORTS in record.causes:
         return True  # it is the owner's update, and ends as they have configured
-    if workload.move_error:
+    if workload.has_move_failed:
         return False
     if saved_rollback_specs.BALANCE in record.causes:
         return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_TIMEOUT_S

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable
 
@@ -10,12 +9,12 @@ from nodeagent.features.drain import legacy_move_label
 from nodeagent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.machine.consul_responses import nested_object
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode, short_hostname
+from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode
+from nodeagent.machine.swarm_constraints import meets_constraints
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask, force_update_counter
 from nodeagent.steps.records.kv_keys import KvKeys
 
 _MAX_ERROR_LENGTH = 160
-_CONSTRAINT = re.compile(r"\s*(\S+?)\s*(==|!=)\s*(.*?)\s*")
 
 
 @frozen_dataclass
@@ -71,12 +70,6 @@ class Workload:
         return self.is_replicated and update_config.get("Order") == "start-first"
 
     @property
-    def has_writable_mount(self) -> bool:
-        """Whether it has a volume or a bind mount that is not read-only."""
-        mounts = nested_object(self.template, "ContainerSpec").get("Mounts") or ()
-        return any(not mount.get("ReadOnly") and mount.get("Type") != "tmpfs" for mount in mounts)
-
-    @property
     def wanted_tasks(self) -> list[SwarmTask]:
         return [task for task in self.tasks if task.is_wanted]
 
@@ -129,28 +122,24 @@ class Workload:
         )
 
     @property
-    def move_error(self) -> str:
-        """Why a task of the recorded update has failed; "" if none has."""
+    def has_move_failed(self) -> bool:
+        """Whether a task of the recorded update has failed."""
         record = self.record
         if record is None:
-            return ""
-        failed = []
+            return False
         for task in self.tasks:
             has_ended = task.state in ("failed", "rejected", "complete")
             if has_ended and task.force_update == record.force:
-                failed.append(task)
-        if failed:
-            last = max(failed, key=lambda task: task.changed_at)
-            return last.error[:_MAX_ERROR_LENGTH] or "it has ended"
+                return True
         # The Swarm may keep no history of tasks.
         is_paused = (
             self.service.is_paused and force_update_counter(self.service.spec) == record.force
         )
-        return "it has ended" if is_paused or record.is_rolled_back_by_swarm(self.service) else ""
+        return is_paused or record.is_rolled_back_by_swarm(self.service)
 
     def may_run_on(self, node: SwarmNode) -> bool:
-        """Whether no constraint is known to exclude the node; the Swarm judges all else."""
-        return not any(_excludes(constraint, node) for constraint in self.constraints)
+        """Whether the node meets its constraints; the Swarm judges all else."""
+        return meets_constraints(self.template, node)
 
 
 def collect(
@@ -179,20 +168,3 @@ def collect(
 def _task_version(template: JsonObject) -> tuple[object, object]:
     """Return the parts of a task's spec that differ between two versions of a service."""
     return template.get("ContainerSpec"), template.get("ForceUpdate", 0)
-
-
-def _excludes(constraint: str, node: SwarmNode) -> bool:
-    """Whether a constraint on id, name, role or labels excludes a node (swarmkit constraint.go)."""
-    match = _CONSTRAINT.fullmatch(constraint)
-    if match is None:
-        return False
-    key, operator, value = match.groups()
-    if key == "node.hostname":
-        value = short_hostname(value)
-    attributes = {"node.id": node.id, "node.hostname": node.name, "node.role": node.role}
-    if key.startswith("node.labels."):
-        attributes[key] = node.labels.get(key.removeprefix("node.labels."), "")
-    if key not in attributes:
-        return False
-    is_equal = attributes[key].lower() == value.lower()
-    return is_equal != (operator == "==")

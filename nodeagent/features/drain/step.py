@@ -10,13 +10,15 @@ A node that requested a drain at its shutdown cancels the request once it has bo
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 
 from nodeagent import paths
 from nodeagent.converge.changes import Change, RemoveFile
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, change, done
+from nodeagent.errors import HostError
 from nodeagent.features.drain import (
     legacy_move_label,
     legacy_moves,
@@ -24,14 +26,18 @@ from nodeagent.features.drain import (
     rebalance,
     service_selection,
     service_with_tasks,
+    storage_records,
 )
 from nodeagent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entry, SwarmNode
+from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm_mounts import SharedStorage
 from nodeagent.machine.swarm_services import SwarmService
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.steps.disruption.local_data import LocalData
+from nodeagent.steps.disruption.observe import own_shared_storage, swarm_local_data
 from nodeagent.steps.records import drain_records
 from nodeagent.steps.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
 from nodeagent.steps.records.kv_keys import KvKeys
@@ -48,9 +54,11 @@ class DrainState:
 
     node: str
     has_rebooted: bool  # it requested a drain at its shutdown, and has booted since
-    own_request: Entry = ABSENT
+    own_entries: Entries = field(default_factory=dict)  # this node's keys in Consul
+    shared_storage: SharedStorage | None = None  # None: it is not known
     cluster: MembersState | None = None
     workloads: Sequence[Workload] = ()
+    local_data: Sequence[LocalData] = ()
     are_tasks_listed: bool = False  # tasks are listed only if there may be something to do
     attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
     now: float = 0.0  # in s since 1970
@@ -62,13 +70,13 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     boot_of_request = host.files.read(paths.DRAINED_AT_SHUTDOWN)
     boot_id = host.files.read(paths.BOOT_ID) or ""
     state = DrainState(node, has_rebooted=boot_of_request not in (None, boot_id))
-    if state.has_rebooted:
-        key = KvKeys(spec.key_prefix).drain_request(node)
-        state = replace(state, own_request=host.consul.get(key).get(key, ABSENT))
+    keys, now = KvKeys(spec.key_prefix), host.clock.now()
+    state = replace(state, own_entries=host.consul.get(keys.node_prefix(node)))
+    with contextlib.suppress(HostError):  # a volume plugin that hangs must not stop the drains
+        state = replace(state, shared_storage=own_shared_storage(host))
     cluster = manage_members.observe_on_drain_server(spec, host)
     if cluster is None:
         return state
-    keys, now = KvKeys(spec.key_prefix), host.clock.now()
     services = host.engine.swarm_services()
     is_cordoned = any(CORDON_LABEL in entry.labels for entry in cluster.swarm)
     has_work = spec.balance or is_cordoned or bool(_requests_by_swarm_id(spec, cluster))
@@ -80,6 +88,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
         state,
         cluster=cluster,
         workloads=service_with_tasks.collect(services, tasks, keys, cluster.entries),
+        local_data=swarm_local_data(spec, host, cluster.swarm, services),
         are_tasks_listed=are_tasks_listed,
         attached_nodes=host.engine.swarm_attached_nodes() if is_cordoned else frozenset(),
         now=now,
@@ -107,9 +116,36 @@ def diff(spec: NodeSpec, state: DrainState) -> Plan:
     keys = KvKeys(spec.key_prefix)
     if state.has_rebooted:
         return change(*_cancel_shutdown_request(keys, state))
-    cluster = state.cluster
-    if cluster is None:
-        return done(IDLE_SUMMARY)
+    if records := list(_publish_storage(keys, state)):
+        return change(*records)
+    plan = done(IDLE_SUMMARY) if state.cluster is None else _plan_drains(spec, state, state.cluster)
+    return replace(plan, notice=_own_drain_notice(keys, state))
+
+
+def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
+    if state.shared_storage is not None:
+        yield from storage_records.publish_shared_storage(
+            keys, state.own_entries, state.node, state.shared_storage
+        )
+    if state.cluster is not None:
+        yield from storage_records.publish_local_data(keys, state.cluster.entries, state.local_data)
+
+
+def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
+    """Say that this node is drained, if it stays so until somebody ends that."""
+    request = DrainRequest.parse(
+        state.own_entries.get(keys.drain_request(state.node), ABSENT).value
+    )
+    status = DrainStatus.parse(state.own_entries.get(keys.drain_status(state.node), ABSENT).value)
+    if request is None or request.reason in drain_records.SHUTDOWN_REASONS:
+        return ""
+    is_drained = status is not None and status.id == request.id and status.state != "stopped"
+    return "it is drained, until: nodeagent drain --back" if is_drained else ""
+
+
+def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Plan:
+    """Advance all drains, on the server that handles them."""
+    keys = KvKeys(spec.key_prefix)
     drains = _collect_drains(spec, state, cluster)
     updates: list[Change] = []
     updated = []
@@ -145,7 +181,7 @@ def _plan_without_changes(
     if spec.balance and not is_updating:
         entry = cluster.entry(keys.balance)
         return rebalance.Rebalancer(
-            keys, entry, cluster.swarm, state.workloads, state.boot_id, state.now
+            keys, entry, cluster.swarm, state.workloads, state.local_data, state.boot_id, state.now
         ).plan()
     messages = [status.message for status in statuses]
     for workload in state.workloads:
@@ -173,7 +209,9 @@ def _update_records(
 
 def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change]:
     """Delete the request that this node made at its shutdown, and its marker file."""
-    request = DrainRequest.parse(state.own_request.value)
+    request = DrainRequest.parse(
+        state.own_entries.get(keys.drain_request(state.node), ABSENT).value
+    )
     if request is not None and request.reason in drain_records.SHUTDOWN_REASONS:
         reason = "report to the servers that this node is up again"
         yield DeleteKeys((keys.drain_request(state.node),), reason)
@@ -186,7 +224,7 @@ def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, Dr
     requests = {}
     slot = UpdateSlot.parse(cluster.entry(keys.update_slot).value)
     if slot.availability and slot.phase in ("drain", "update"):
-        request = DrainRequest(str(slot.number), drain_records.UPDATE)
+        request = DrainRequest(str(slot.number), drain_records.UPDATE, is_forced=slot.is_forced)
         if entry := _swarm_entry_for_request(cluster, slot.node, request):
             requests[entry.id] = request
     for node in node_names(spec, cluster):
@@ -228,9 +266,16 @@ def _collect_drains(
         request = requests.get(entry.id)
         if request is not None or CORDON_LABEL in entry.labels:
             is_attached = entry.id in state.attached_nodes
+            local_data = [each for each in state.local_data if each.node == entry.name]
             drains.append(
                 node_drain.Drain(
-                    entry, request, cluster.swarm, state.workloads, state.now, is_attached
+                    entry,
+                    request,
+                    cluster.swarm,
+                    state.workloads,
+                    state.now,
+                    is_attached,
+                    local_data,
                 )
             )
     return drains

@@ -24,6 +24,7 @@ from nodeagent.machine import background_thread, json_text
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.published_ports_from_disk import Containers, PublishedPort, RunningContainer
+from nodeagent.machine.swarm_mounts import local_mounts
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.records.kv_keys import KvKeys
 
@@ -224,10 +225,10 @@ class IngressPublisher:
         self._failures_due_at = self.host.clock.monotonic() + pause_s
 
     def _wake_for_updates(self) -> None:
-        """Wake the loop after a rollback or a change of ports: the step `drain` may have work."""
+        """Wake the loop for the step `drain`: after a rollback, new ports, or new data."""
         updates = set()
         for service in self.host.engine.swarm_services():
-            if service.is_rolled_back or service.has_new_endpoint:
+            if service.is_rolled_back or service.has_new_endpoint or local_mounts(service):
                 updates.add((service.id, service.version))
         if updates - self._seen_updates:
             self.wake()

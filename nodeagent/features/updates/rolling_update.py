@@ -10,7 +10,8 @@ the Swarm, so another server can continue at any point. A slot goes through thes
   nothing that the node is ready and has nothing due: apt counts a package that could not be
   configured as up to date.
 
-No node gets the slot while any node is away, so at most one node is missing for an update.
+No node gets the slot while any node is away, so at most one node is missing for an update. A node
+whose services could lose their data is passed over, and says so in its own status.
 """
 
 from __future__ import annotations
@@ -27,10 +28,12 @@ from nodeagent.machine.model import ABSENT, Entry, SwarmNode
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.versions import version_numbers
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.engine.rolling_restart import missing_servers
+from nodeagent.steps.disruption import answer
+from nodeagent.steps.disruption.local_data import LocalData
+from nodeagent.steps.disruption.observe import swarm_local_data
 from nodeagent.steps.records.drain_records import UPDATE, Cordon, availability_without_cordon
 from nodeagent.steps.records.kv_keys import KvKeys
-from nodeagent.steps.records.update_records import UpdateReport, UpdateSlot
+from nodeagent.steps.records.update_records import FORCED_SUFFIX, UpdateReport, UpdateSlot
 from nodeagent.steps.swarm import manage_members, mode, swarm_nodes
 from nodeagent.steps.swarm.members_state import MembersState, node_names
 
@@ -50,6 +53,7 @@ class RollingUpdateState:
     restart_lock: Entry = ABSENT
     tasks: int = 0  # left on the node that has the slot
     missing_tasks: int = 0  # of all the Swarm's services
+    local_data: tuple[LocalData, ...] = ()  # only while a node has the slot, or could get it
 
     @property
     def slot_node_entry(self) -> SwarmNode | None:
@@ -101,6 +105,7 @@ def observe_cluster(spec: NodeSpec, host: Host, cluster: MembersState) -> Rollin
         state,
         tasks=host.engine.swarm_active_task_count(entry.id) if entry else 0,
         missing_tasks=host.engine.swarm_missing_task_count(),
+        local_data=swarm_local_data(spec, host, cluster.swarm),
     )
 
 
@@ -170,11 +175,33 @@ def _accept_requests(
     return _write_slot(spec, state, slot, reason)
 
 
-def _is_update_requested(state: RollingUpdateState, node: str) -> bool:
-    """Whether somebody has requested this node's updates: on the node, or on a server."""
-    return any(
-        requester in (node, *state.cluster.voters) for requester in state.slot.requesting_nodes
+def _open_requests(state: RollingUpdateState, node: str) -> list[str]:
+    """Return the requests for this node's updates, made on the node or on a server."""
+    slot = state.slot
+    requesters = [each for each in slot.requesting_nodes if each in (node, *state.cluster.voters)]
+    return [slot.requests.get(requester, "") for requester in requesters]
+
+
+def _is_forced(state: RollingUpdateState, node: str) -> bool:
+    return any(request.endswith(FORCED_SUFFIX) for request in _open_requests(state, node))
+
+
+def disruption_of_update(*, stops_containers: bool) -> answer.Disruption:
+    """Return the most that a node's updates can do to it."""
+    return "reboot" if stops_containers else "restart-consul"
+
+
+def _objection(spec: NodeSpec, state: RollingUpdateState, node: str) -> answer.Objection | None:
+    """Return why this node must not be updated now; None if it may."""
+    cluster = state.cluster
+    view = answer.ClusterView(
+        consul_servers={name: name in cluster.alive for name in cluster.voters},
+        managers=answer.reachable_managers(cluster.swarm),
+        local_data=state.local_data,
+        servers=spec.servers,
     )
+    disruption = disruption_of_update(stops_containers=state.reports[node].stops_containers)
+    return answer.objection(view, node, disruption, is_forced=_is_forced(state, node))
 
 
 # -- the next slot
@@ -207,6 +234,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
         else "",
         missing_tasks=state.missing_tasks,
         problem="",
+        is_forced=_is_forced(state, node),
     )
     yield _write_slot(spec, state, slot, f"give {node} the update slot")
 
@@ -223,11 +251,13 @@ def _is_check_outstanding(state: RollingUpdateState) -> bool:
 
 def _due_nodes(spec: NodeSpec, state: RollingUpdateState) -> list[str]:
     """Return the nodes that can be updated now: workers, then managers, the leader last."""
-    return [
-        node
-        for node in sorted(state.reports, key=lambda node: update_order(state, node))
-        if state.reports[node].due and _may_update_now(spec, state, node)
-    ]
+    due = []
+    for node in sorted(state.reports, key=lambda node: update_order(state, node)):
+        if state.reports[node].due and _may_update_now(spec, state, node):
+            objection = _objection(spec, state, node)
+            if objection is None or not objection.local_data:  # a missing server may come back
+                due.append(node)
+    return due
 
 
 def update_order(state: RollingUpdateState, node: str) -> tuple[bool, bool, str]:
@@ -242,10 +272,10 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
 
     With one or two servers, any update loses the quorum, so they are updated only on request.
     """
-    if _is_update_requested(state, node):
+    if _open_requests(state, node):
         return True
     voters = state.cluster.voters
-    if node in voters and len(voters) < 3:
+    if node in voters and len(voters) < answer.MIN_REDUNDANT_SERVERS:
         return False
     hours = spec.updates.window or "never"
     is_open = maintenance_window.is_open(hours, state.now)
@@ -269,10 +299,8 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
     first = _due_nodes(spec, state)[0]
     if first not in cluster.passing:
         return f"{first} to be ready"
-    if first in cluster.voters and len(cluster.voters) >= 3:
-        managers = {entry.name: entry.is_reachable for entry in swarm_nodes.managers(cluster.swarm)}
-        return missing_servers(managers, cluster.voters, cluster.alive)
-    return ""
+    objection = _objection(spec, state, first)
+    return objection.message if objection else ""
 
 
 # -- the current slot
@@ -293,13 +321,16 @@ def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]
         yield from _advance_return_phase(spec, state)
     else:
         yield from _undo_legacy_drain(state)
-        if _is_update_requested(state, slot.node):
+        if _open_requests(state, slot.node):
             yield _end_slot(spec, state)
 
 
 def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
     """Begin the phase `update` once the node is drained; fail if it cannot be drained."""
     slot = state.slot
+    if _objection(spec, state, slot.node):  # it has arisen since the slot began
+        yield _end_slot(spec, state)
+        return
     entry = state.slot_node_entry
     if slot.availability and entry is not None:
         cordon = Cordon.from_node(entry)
@@ -326,7 +357,7 @@ def _advance_update_phase(
     slot = state.slot
     if report.finished_slot >= slot.number:
         if report.error:
-            yield _fail_slot(spec, state, report.error)
+            yield _fail_slot(spec, state, "its update has failed")
             return
         slot = replace(slot, phase="return", problem="")
         yield _write_slot(spec, state, slot, f"record that the update of {slot.node} has ended")
@@ -334,10 +365,10 @@ def _advance_update_phase(
     yield from _report_if_overdue(spec, state, f"{slot.node} has not come back from its update")
 
 
-def _fail_slot(spec: NodeSpec, state: RollingUpdateState, error: str) -> Change:
+def _fail_slot(spec: NodeSpec, state: RollingUpdateState, cause: str) -> Change:
     node = state.slot.node
     # Only a new request resumes the updates.
-    slot = replace(state.slot, phase="failed", problem=f"{node}: {error}", requesting_nodes=())
+    slot = replace(state.slot, phase="failed", problem=f"{node}: {cause}", requesting_nodes=())
     return _write_slot(spec, state, slot, f"record that the update of {node} has failed")
 
 

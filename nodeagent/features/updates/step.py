@@ -14,19 +14,22 @@ Python.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import field, replace
 from pathlib import Path
 
 from nodeagent import __version__, paths
 from nodeagent.converge.changes import Change, Reboot, RemoveFile, StartUnitNoBlock, WriteFile
 from nodeagent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.converge.reason_codes import ReasonCode
 from nodeagent.features.updates import maintenance_window, rolling_update
 from nodeagent.features.updates.rolling_update import RollingUpdateState
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.steps.disruption.answer import Objection
+from nodeagent.steps.disruption.observe import own_objection
 from nodeagent.steps.node import ensure_unit_and_image
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.records.update_records import (
@@ -93,6 +96,7 @@ class UpdatesState:
     release: str = ""  # the nodeagent that this server offers to all nodes, as `VERSION SHA256`
     entries: Mapping[str, Entry] = field(default_factory=dict)  # this node's keys in Consul
     rollout: RollingUpdateState | None = None  # on the acting server
+    objection: Objection | None = None  # to the updates that are due here
 
 
 def observe(spec: NodeSpec, host: Host) -> UpdatesState:
@@ -109,7 +113,7 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     unit, journal = ensure_unit_and_image.observe_unit(paths.UPDATE_UNIT, host)
     engine, engine_journal = ensure_unit_and_image.observe_unit(paths.ENGINE_UNIT, host)
     slot_entry = host.consul.get(keys.update_slot).get(keys.update_slot, ABSENT)
-    return UpdatesState(
+    state = UpdatesState(
         node=node,
         exclusion_files=exclusion_files,
         has_job_state=has_job_state,
@@ -130,6 +134,11 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
         entries=host.consul.get(keys.update_report(node), keys.release(node)),
         rollout=rolling_update.observe(spec, host) if engine.is_active else None,
     )
+    report = _build_report(spec, state)
+    if not report.due or state.slot.node:
+        return state
+    disruption = rolling_update.disruption_of_update(stops_containers=report.stops_containers)
+    return replace(state, objection=own_objection(spec, host, disruption))
 
 
 def _own_release(spec: NodeSpec, host: Host) -> str:
@@ -311,12 +320,17 @@ def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     if state.job.check_error:
         messages = [f"none is known: {state.job.check_error}"]
     notice = f"updates have stopped: {slot.problem}" if slot.problem else ""
+    if state.objection:
+        notice = f"its updates are postponed: {state.objection.summary}"
     if notice:
         messages.append(notice)
     elif slot.node:
         messages.append(f"{slot.node} is updated now")
+    if slot.phase == "failed" and slot.node == state.node:  # not in the notice, which workers read
+        messages += filter(None, [_error_in_slot(state.job, slot.number) or _unit_failure(state)])
     is_acting_soon = state.rollout is not None and bool(slot.node)
-    return done("; ".join(messages), is_pending=is_acting_soon, notice=notice)
+    code: ReasonCode = state.objection.code if state.objection else ""
+    return done("; ".join(messages), is_pending=is_acting_soon, notice=notice, code=code)
 
 
 def undo(_spec: NodeSpec, state: UpdatesState) -> Plan:

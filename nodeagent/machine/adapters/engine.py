@@ -185,6 +185,10 @@ class DockerDaemon:
                         errors[name] = error
         return errors
 
+    def volumes(self) -> tuple[JsonObject, ...]:
+        with self._call("list the volumes of") as client:
+            return tuple(client.volumes()["Volumes"] or ())
+
     def has_tasks(self) -> bool:
         filters = {"label": ["com.docker.swarm.task.id"]}
         with self._call("list the containers of") as client:

@@ -17,6 +17,7 @@ from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec
+from nodeagent.steps.disruption.answer import data_objection
 from nodeagent.steps.node import resolve_spec
 from nodeagent.steps.node.adoption import Adoption
 from nodeagent.steps.records import drain_records
@@ -143,6 +144,10 @@ def _drain(drainer: DrainClient, say: ReportProgress) -> None:
     if answer.state != "done":
         if request.reason == drain_records.OPTIONS:
             drainer.cancel_request()
+        if objection := data_objection(answer.local_data):
+            raise RefusedError(
+                objection.describe("To go on regardless, first: nodeagent drain --force")
+            )
         raise RefusedError(f"{answer.message}; correct that, or first: nodeagent drain --force")
 
 

@@ -6,7 +6,7 @@ the first plan is used.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.converge.changes import (
@@ -26,20 +26,19 @@ from nodeagent.converge.cluster_changes import (
     LeaveConsul,
     UpdateRecord,
 )
-from nodeagent.converge.plan import Plan, block, change, wait
-from nodeagent.machine.consul_responses import majority
+from nodeagent.converge.plan import Plan, change, wait
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import SwarmNode
 from nodeagent.operations.leave.departure_state import DepartureState
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
+from nodeagent.steps.disruption import answer
+from nodeagent.steps.disruption.answer import Disruption, Objection
 from nodeagent.steps.records import kv_keys
-from nodeagent.steps.swarm import swarm_nodes
 
 NO_RESTART_DROP_IN = "[Service]\nRestart=no\n"
 # What a demoted node waits for.
 AWAITED_DEMOTION = "the Swarm's managers to accept this node as a worker"
-ADD_SERVER_FIX = "boot another server, or start one that is down"
 
 
 # -- the record that this node and the servers exchange
@@ -73,90 +72,38 @@ def write_leaving_record(record: LeavingRecord, phase: str, reason: str) -> Plan
     return change(UpdateRecord(record.key, text, record.index, reason))
 
 
-# -- the quorum
+# -- the quorums, and the services' data
 
 
-def block_if_quorum_at_risk(spec: NodeSpec, state: DepartureState, fix: str) -> Plan | None:
-    """Block if the other servers that answer would have no quorum without this node.
+def objection(
+    spec: NodeSpec, state: DepartureState, disruption: Disruption, *, has_quorums: bool = True
+) -> Objection | None:
+    """Return why this node must not leave or be demoted now; None if it may.
 
     A worker has no vote in Consul, but somebody may have promoted it to a manager by hand.
     """
-    loss = ""
-    if state.was_server:
-        loss = _consul_quorum_problem(spec, state)
-    if not loss:
-        loss = _swarm_quorum_problem(state)
-    if not loss:
-        return None
-    return block(loss, fix=fix)
-
-
-def _consul_quorum_problem(spec: NodeSpec, state: DepartureState) -> str:
-    """Return why Consul's servers would lose their quorum without this one; "" if they would not.
-
-    The servers that answer must be a majority of those that remain, and of the number in the spec.
-    Otherwise the next failure would stop the cluster, and its nodes would not be ready according to
-    their own spec.
-    """
-    if state.node not in state.voters:
-        return ""
-    remaining = [name for name in state.voters if name != state.node]
-    answering = set(remaining).intersection(state.alive)
-    quorum = majority(len(remaining))
-    needed = max(spec.majority, quorum)
-    if len(answering) >= needed:
-        return ""
-    return _describe_quorum_loss(state.node, answering, "Consul servers", needed)
-
-
-def _swarm_quorum_problem(state: DepartureState) -> str:
-    """Return why the Swarm's managers would lose their quorum without this one; "" if not."""
-    if state.own_swarm_node is None or state.own_swarm_node.role != "manager":
-        return ""
-    if can_demote(state):
-        return ""
-    managers = _managers(state)
-    answering = _other_answering_managers(state)
-    needed = _managers_needed(managers)
-    return _describe_quorum_loss(state.node, answering, "Swarm managers", needed)
+    view = answer.ClusterView(local_data=state.local_data, servers=spec.servers)
+    if has_quorums:
+        alive = {*state.alive, state.node}
+        servers = {name: name in alive for name in state.voters if state.was_server}
+        view = replace(view, consul_servers=servers, managers=_managers(state))
+    return answer.objection(view, state.node, disruption)
 
 
 def can_demote(state: DepartureState) -> bool:
-    """Whether the Swarm's managers have a quorum now, and will have one without this node."""
-    managers = _managers(state)
-    remaining = len(_other_answering_managers(state))
-    has_quorum = remaining + 1 >= majority(len(managers))
-    return has_quorum and remaining >= _managers_needed(managers)
+    """Whether the Swarm's managers will have a quorum without this node."""
+    view = answer.ClusterView(managers=_managers(state))
+    return answer.objection(view, state.node, "demote") is None
 
 
-def _managers(state: DepartureState) -> list[SwarmNode]:
-    if state.nodes is None:
-        return []
-    return swarm_nodes.managers(state.nodes)
-
-
-def _managers_needed(managers: Sequence[SwarmNode]) -> int:
-    """Return how many must answer after one is demoted; the last manager cannot be demoted."""
-    remaining = len(managers) - 1
-    return max(1, majority(remaining))
-
-
-def _other_answering_managers(state: DepartureState) -> list[str]:
-    """Return the names of the managers that take part in the quorum, without this node."""
-    names = []
-    for manager in _managers(state):
-        if manager.is_reachable and manager.name != state.node:
-            names.append(manager.name)
-    return names
-
-
-def _describe_quorum_loss(node: str, answering: Collection[str], kind: str, needed: int) -> str:
-    count = len(answering)
-    remaining = f"{count} {kind}"
-    if answering:
-        names = ", ".join(sorted(answering))
-        remaining += f" ({names})"
-    return f"without {node} there would be {remaining}, and a quorum takes {needed}"
+def _managers(state: DepartureState) -> answer.Voters:
+    """This node is listed by its name in the cluster, and answers: its Engine gave the list."""
+    own = state.own_swarm_node
+    nodes = [
+        replace(node, name=state.node, is_reachable=True) if node == own else node
+        for node in state.nodes or ()
+    ]
+    return answer.reachable_managers(nodes)
 
 
 def demote(own: SwarmNode) -> Plan:

@@ -11,7 +11,7 @@ See `docs/decisions/0016-leaving-by-what-is-there.md`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
@@ -27,6 +27,8 @@ from nodeagent.spec.cluster_secrets import ServerSecrets, load
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.classic import engine_port, membership
 from nodeagent.steps.consul import consul_config
+from nodeagent.steps.disruption.local_data import LocalData
+from nodeagent.steps.disruption.observe import own_swarm_view
 from nodeagent.steps.engine import step as engine
 from nodeagent.steps.node.identity import former_name, recorded_role
 from nodeagent.steps.records import swarm_record
@@ -62,6 +64,7 @@ class DepartureState:
     nodes: tuple[SwarmNode, ...] | None = None  # None: no manager, or one without a quorum
     tasks: int = 0  # of services, on this node; as a manager counts them
     has_tasks: bool = False  # according to its own Engine
+    local_data: Sequence[LocalData] = ()  # on a worker, as a server has last published it
     # The steps of a classic Swarm, each with its observed state.
     classic_steps: tuple[tuple[AnyStep, Any], ...] = ()
 
@@ -123,7 +126,7 @@ def observe(spec: NodeSpec, host: Host) -> DepartureState:
     if state.swarm is None:
         return state
     if _is_clusters_swarm(spec, host, state, state.swarm):
-        return _with_tasks(spec, host, state)
+        return _with_tasks(spec, host, _with_local_data(spec, host, state))
     return replace(state, swarm=SwarmInfo(), nodes=None, tasks=0)  # it stays in the owner's Swarm
 
 
@@ -253,6 +256,13 @@ def _with_tasks(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureS
     if state.entries is None or not state.agent.is_active or not drainer.is_drain_supported():
         return state
     return replace(state, has_tasks=host.engine.has_tasks(), machine=drainer.machine_id())
+
+
+def _with_local_data(spec: NodeSpec, host: Host, state: DepartureState) -> DepartureState:
+    try:
+        return replace(state, local_data=own_swarm_view(spec, host).local_data)
+    except HostError:
+        return state  # the managers have no quorum, or this one is just being demoted
 
 
 def _with_consul_servers(host: Host, state: DepartureState) -> DepartureState:

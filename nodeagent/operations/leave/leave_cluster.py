@@ -16,6 +16,7 @@ of role or name (`role_change.py`, the step `role` of the agent's loop).
 from __future__ import annotations
 
 import functools
+from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.converge.changes import (
@@ -32,6 +33,7 @@ from nodeagent.operations.leave import departure, role_change
 from nodeagent.operations.leave.departure_state import CLUSTER_FILES, DepartureState, observe
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.consul import consul_config
+from nodeagent.steps.disruption.answer import Objection, data_objection
 from nodeagent.steps.records.drain_records import LEAVE, DrainRequest, DrainStatus
 from nodeagent.steps.records.kv_keys import KvKeys
 
@@ -40,19 +42,28 @@ _LEAVE_SWARM = LeaveSwarm("this node leaves its cluster")
 
 
 def diff(
-    spec: NodeSpec, state: DepartureState, *, without_quorum: bool = False, attempt: str = "1"
+    spec: NodeSpec,
+    state: DepartureState,
+    *,
+    without_quorum: bool = False,
+    is_forced: bool = False,
+    attempt: str = "1",
 ) -> Plan:
     """Leave the cluster: the Swarm first, then Consul, and this node's record last.
 
+    With `is_forced`, services may start elsewhere without the data that they have here.
     `attempt` is a number that distinguishes this run from earlier ones.
     """
     if state.identity is None:
         return done(
             f"this node is in no cluster; its Engine keeps running, and {paths.SECRETS} stays"
         )
+    is_asking_servers = bool(state.machine) and not without_quorum  # they know its data best
+    if is_forced or is_asking_servers:
+        state = replace(state, local_data=())
     return (
         _prepare(spec, state, without_quorum=without_quorum)
-        or (None if without_quorum else _move_tasks(spec, state, attempt))
+        or (None if without_quorum else _move_tasks(spec, state, attempt, is_forced=is_forced))
         or _stop_agent(state)
         or _leave_swarm(spec, state, without_quorum=without_quorum)
         or _undo_classic_swarm(spec, state)
@@ -63,25 +74,29 @@ def diff(
 
 
 def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
-    """Check that the quorum survives without this node, and start the daemons that are needed."""
-    if without_quorum:
-        return departure.start_system_engine(state)
-    return (
-        departure.block_if_quorum_at_risk(
-            spec, state, f"{departure.ADD_SERVER_FIX}; or {_LEAVE_ANYWAY}"
-        )
-        or departure.start_system_engine(state)
-        or departure.start_consul(state, f"; to leave anyway: {_LEAVE_ANYWAY}")
-    )
+    """Check that the cluster can spare this node, and start the daemons that are needed."""
+    if objection := departure.objection(spec, state, "leave", has_quorums=not without_quorum):
+        return _block_on(objection)
+    plan = departure.start_system_engine(state)
+    if plan or without_quorum:
+        return plan
+    return departure.start_consul(state, f"; to leave anyway: {_LEAVE_ANYWAY}")
 
 
-def _move_tasks(spec: NodeSpec, state: DepartureState, attempt: str) -> Plan | None:
+def _block_on(objection: Objection) -> Plan:
+    regardless = "nodeagent leave --force" if objection.local_data else _LEAVE_ANYWAY
+    return block(objection.message, fix=f"{objection.fix}; or {regardless}")
+
+
+def _move_tasks(
+    spec: NodeSpec, state: DepartureState, attempt: str, *, is_forced: bool
+) -> Plan | None:
     """Have the servers move this node's tasks to others while it is still a regular member."""
     if not state.machine:
         return None
     keys = KvKeys(spec.key_prefix)
     request_entry = state.entry(keys.drain_request(state.node))
-    request = DrainRequest(attempt, LEAVE, state.machine)
+    request = DrainRequest(attempt, LEAVE, state.machine, is_forced=is_forced)
     if DrainRequest.parse(request_entry.value) != request:
         if not state.has_tasks:
             return None
@@ -94,6 +109,8 @@ def _move_tasks(spec: NodeSpec, state: DepartureState, attempt: str) -> Plan | N
     answer = DrainStatus.parse(state.entry(keys.drain_status(state.node)).value)
     if answer is None or answer.id != attempt:
         return wait("a server to move this node's tasks")
+    if objection := data_objection(answer.local_data):
+        return _block_on(objection)
     if answer.state == "stopped":
         return block(answer.message, fix="correct that; or first: nodeagent drain --force")
     return None if answer.state == "done" else wait(answer.message.removeprefix("waiting for "))
@@ -216,7 +233,9 @@ def _forget_cluster(state: DepartureState) -> Plan:
 ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.diff)
 
 
-def leave_step(*, without_quorum: bool, attempt: str = "1") -> AnyStep:
+def leave_step(*, without_quorum: bool, is_forced: bool = False, attempt: str = "1") -> AnyStep:
     """Return the one step of `nodeagent leave`."""
-    leave_cluster = functools.partial(diff, without_quorum=without_quorum, attempt=attempt)
+    leave_cluster = functools.partial(
+        diff, without_quorum=without_quorum, is_forced=is_forced, attempt=attempt
+    )
     return Step("leave", requires=(), observe=observe, diff=leave_cluster)

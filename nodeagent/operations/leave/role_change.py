@@ -100,9 +100,10 @@ def _become_worker(spec: NodeSpec, state: DepartureState) -> Plan:
             f"{directories} may hold the cluster's keys, which a worker may not have",
             fix="move that to another machine, or remove it",
         )
+    if objection := departure.objection(spec, state, "demote"):
+        return block(objection.message, fix=objection.fix)
     return (
-        departure.block_if_quorum_at_risk(spec, state, departure.ADD_SERVER_FIX)
-        or departure.start_system_engine(state)
+        departure.start_system_engine(state)
         or departure.start_consul(state)
         or _give_up_server_name(spec, state)
         or departure.deregister_services(state)  # else another server makes it a manager again

@@ -21,9 +21,8 @@ from nodeagent.operations.provision.machine_list import Target
 from nodeagent.operations.remote import node_state
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.steps.disruption import answer, local_data
-from nodeagent.steps.disruption.answer import ClusterView, Disruption
+from nodeagent.steps.disruption.answer import FORCE_ADVICE, ClusterView, Disruption
 
-FORCE_ADVICE = "To go on regardless, add --force."
 # On a server, prints the fields of _ServersReport. A request to the Engine's socket would start an
 # Engine that somebody has stopped.
 CLUSTER_SCRIPT = f"""{node_state.ENGINE_CLIENT}

@@ -12,6 +12,7 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.machine.output_lines import MergeLines
 from nodeagent.machine.sanitize_output import one_line
 from nodeagent.operations.provision.machine_list import Target
+from nodeagent.operations.remote import disruption
 from nodeagent.operations.remote.any_machine import RUN_NODEAGENT, command_here, may_have_begun
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.status import ClusterState, find_server
@@ -32,6 +33,9 @@ def drain_node(
     The node need not be in the list, and need not answer over SSH.
     """
     server, state = find_server(cluster)
+    listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
+    if listed and not (is_back or is_forced):  # a server of an earlier release would not ask
+        disruption.check(cluster, [(listed[0], "drain")], is_forced=False)
     options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
     if is_forced:
         options.append("--force")

@@ -7,6 +7,7 @@ from functools import partial
 from nodeagent.errors import Exit, RefusedError
 from nodeagent.machine import records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.operations.remote import disruption
 from nodeagent.operations.remote.any_machine import VerbFailed, command_here, query_json, run_verb
 from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.status import find_server
@@ -66,9 +67,15 @@ def _next_action(sentence: str, update_now_command: str) -> NextAction:
     return NextAction(sentence.removesuffix(UPDATE_NOW_COMMAND).rstrip(), update_now_command)
 
 
-def request_now(cluster: RemoteCluster) -> None:
+def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
     """Have all nodes updated one after another, without waiting for the window."""
     server, _ = find_server(cluster)
-    run_verb(cluster, server, "update", "--now")
+    disruption.check(cluster, [(each, "drain") for each in cluster.machines], is_forced=is_forced)
+    try:
+        run_verb(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
+    except VerbFailed as error:
+        if not is_forced or error.exit_code != Exit.USAGE:
+            raise
+        run_verb(cluster, server, "update", "--now")  # an earlier release, which needs no flag
     cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
     cluster.say(f"to follow them: {command_here(cluster, 'status', '--watch')}")

@@ -143,6 +143,16 @@ def render_for_node(spec: NodeSpec, state: ConsulState) -> str:
     return older if _was_started_by_older_release(spec, state, older) else current
 
 
+def differs_only_in_join(spec: NodeSpec, state: ConsulState) -> bool:
+    """Whether the node's configuration is outdated, but only in whom Consul joins at its start."""
+    try:
+        present = json_text.parse(state.config or "")
+        wanted = json_text.parse(render_for_node(spec, state))
+        return bool(present != wanted and {**present, "retry_join": wanted["retry_join"]} == wanted)
+    except (ValueError, TypeError):
+        return False
+
+
 def _was_started_by_older_release(spec: NodeSpec, state: ConsulState, config: str) -> bool:
     """Whether a Consul runs here that an older release has started with this configuration."""
     if spec.consul.runtime == "binary":

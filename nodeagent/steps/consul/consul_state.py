@@ -59,6 +59,7 @@ class ConsulState:
 
     # The configuration
     reload: PendingReload = PendingReload(paths.CONSUL_RELOAD_PENDING)
+    needs_no_join: bool = False  # only `retry_join` is outdated, and Consul has a leader without it
     has_joined_swarm: bool = False  # so the cluster's Consul has been bootstrapped
     is_classic: bool = False  # that Swarm is a classic one
     validation_error: str | None = None  # of the new configuration; "": valid; None: not validated

@@ -96,6 +96,8 @@ def observe(spec: NodeSpec, host: Host) -> ConsulState:
     is_server = spec.is_server and state.agent is not None
     if is_server and consul_versions.is_upgrade(spec.consul, _running_version(state)):
         state = dataclasses.replace(state, members=host.consul.members())
+    if state.agent and consul_config.differs_only_in_join(spec, state):
+        state = dataclasses.replace(state, needs_no_join=bool(host.consul.leader()))
     return _with_validation_result(spec, state, host)
 
 
@@ -368,7 +370,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
         if validation:
             return validation
         write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
-        return change(*_mark_for_restart(state), write)
+        return change(write) if state.needs_no_join else change(*_mark_for_restart(state), write)
     metadata_plan = metadata_access.update_drop_in(spec, state.metadata)
     if metadata_plan:
         return metadata_plan

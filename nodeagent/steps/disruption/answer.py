@@ -6,7 +6,8 @@ reasons to object: a quorum would be lost, or a service could start away from it
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
 from typing import Literal
 
@@ -23,7 +24,10 @@ Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "dem
 ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
 _ENDS_VOTES: tuple[Disruption, ...] = ("demote", "leave")
 MIN_REDUNDANT_SERVERS = 3  # with fewer, every restart loses the quorum, so waiting does not help
+FORCE_ADVICE = "To go on regardless, add --force."
+UNEVEN_ADVICE = "no placement can help until each of its nodes has equally many tasks"
 _MAX_SERVICES = 5  # in one sentence
+_COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
 
 Voters = Mapping[str, bool]  # the members of one quorum by name, and whether each answers
 
@@ -51,38 +55,39 @@ class Objection:
         """What ends the objection, in one line."""
         if not self.local_data:
             return "boot another server, or start one that is down"
-        commands = [command for each in self.local_data for command in _fix_commands(each)]
-        return f"on a server: {'; '.join(commands)}"
+        return "; ".join(" ".join(map(str.strip, _advice(each))) for each in self._by_service)
+
+    @property
+    def summary(self) -> str:
+        """For a status line, which is too short for commands."""
+        return f"{self.message}; see nodeagent diagnose" if self.local_data else self.message
 
     def describe(self, force_advice: str) -> str:
         """Return the lines that a command prints; the last says how to go on regardless."""
         if not self.local_data:
             return f"{self.message}: {self.fix}"
-        lines = [f"{self.message}."]
-        for each in {each.service: each for each in self.local_data}.values():
-            lines += _describe_pinning(each)
-        lines.append(
-            f"If the data may be lost, give the service the label {DISPOSABLE_LABEL}=true."
-        )
+        lines = textwrap.wrap(f"{self.message}.", _COLUMNS, break_on_hyphens=False)
+        for each in self._by_service:
+            lines += _advice(each)
+        lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
         return "\n".join([*lines, force_advice])
 
-
-def _fix_commands(data: LocalData) -> Sequence[str]:
-    if data.pinning is None:
-        return [f"give {data.service} equally many tasks on each of its nodes"]
-    return data.pinning.commands
+    @property
+    def _by_service(self) -> Iterable[LocalData]:
+        return {each.service: each for each in self.local_data}.values()
 
 
-def _describe_pinning(data: LocalData) -> Iterator[str]:
+def _advice(data: LocalData) -> list[str]:
+    """Return the lines that say how to keep a service with its data."""
     name, pinning = one_line(data.service), data.pinning
     if pinning is None:
-        yield f"No constraint holds {name} to its nodes, because they have different numbers of its"
-        yield "tasks. Make a service for each node."
-        return
-    yield f"To keep {name} with its data, run this on a server:"
-    yield from (f"  {command}" for command in pinning.commands)
-    yield "and add this below its `deploy:` in the stack file:"
-    yield from (f"  {line}" for line in pinning.stack_lines)
+        return [f"For {name}, {UNEVEN_ADVICE}."]
+    return [
+        f"To keep {name} with its data, run this on a server:",
+        f"  {' && '.join(pinning.commands)}",
+        "and add this to its `deploy` in the stack file:",
+        f"  {pinning.stack_line}",
+    ]
 
 
 def objection(
@@ -130,13 +135,14 @@ def reachable_managers(nodes: Sequence[SwarmNode]) -> dict[str, bool]:
 
 def _quorums_of(view: ClusterView, node: str, disruption: Disruption) -> dict[str, Voters]:
     """Return the quorums that would miss this node. One in which it does not answer would not."""
+    stops_manager = disruption not in ("drain", "restart-consul") and view.managers.get(node)
+    stops_consul = disruption not in ("drain", "restart-engine")
     quorums = {}
-    if disruption not in ("drain", "restart-consul") and view.managers.get(node):
-        quorums["Swarm manager"] = view.managers
     # Consul may be the first to notice that another manager's machine is down.
-    concerns_consul = bool(quorums) or disruption not in ("drain", "restart-engine")
-    if concerns_consul and view.consul_servers.get(node):
+    if (stops_consul or stops_manager) and view.consul_servers.get(node):
         quorums["Consul server"] = view.consul_servers
+    if stops_manager:
+        quorums["Swarm manager"] = view.managers
     return quorums
 
 

@@ -24,7 +24,7 @@ class Pinning:
     """How to hold a service's tasks to the nodes that they are on; it restarts none of them."""
 
     commands: tuple[str, ...]  # for a server
-    stack_lines: tuple[str, ...]  # below the service's `deploy`, so that a deployment keeps it
+    stack_line: str  # for the service's `deploy`, or the next deployment would undo it
 
 
 @frozen_dataclass
@@ -54,8 +54,7 @@ class LocalData:
         commands.append(
             _command(*update, constraint, f"--replicas-max-per-node={limit}", self.service)
         )
-        lines = (*_placement(constraint), f"  max_replicas_per_node: {limit}")
-        return Pinning(tuple(commands), lines)
+        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
 
 
 def _command(*words: str) -> str:
@@ -63,8 +62,8 @@ def _command(*words: str) -> str:
     return one_line(shlex.join(words))
 
 
-def _placement(constraint: str) -> tuple[str, ...]:
-    return "placement:", one_line(f"  constraints: [{constraint}]")
+def _placement(constraint: str, more_keys: str = "") -> str:
+    return one_line(f"placement: {{constraints: [{constraint}]{more_keys}}}")
 
 
 def may_leave_data(service: SwarmService, nodes: Sequence[SwarmNode]) -> bool:

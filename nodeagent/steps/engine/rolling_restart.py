@@ -7,25 +7,26 @@ cluster's restart lock, restarts its Engine or reboots, and releases the lock wh
 member again. The lock belongs to a Consul session, so a holder that dies loses it.
 
 Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
-two Engines restart together. So a server does not rely on the lock alone: it restarts its own
-Engine only while it sees all other managers, and a majority of Consul's servers.
+two Engines restart together. So a server does not rely on the lock alone: `steps/disruption/`
+decides whether the quorums can spare it, and whether a service could lose its data.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from nodeagent import paths
 from nodeagent.converge.changes import Reboot, RestartUnit
 from nodeagent.converge.cluster_changes import ReleaseLock, TakeLock
 from nodeagent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.machine.consul_responses import majority
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, Entry
+from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.steps.disruption import guard
+from nodeagent.steps.disruption.answer import Disruption, Objection
+from nodeagent.steps.disruption.observe import own_objection
 from nodeagent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.steps.records.kv_keys import KvKeys
@@ -40,15 +41,13 @@ LOCK_TTL_S = 600
 
 @frozen_dataclass
 class RestartState:
-    """What is pending on this node, who holds the lock, and which servers are up."""
+    """What is pending on this node, who holds the lock, and what forbids a restart now."""
 
     node: str  # this node's name, under which it takes the lock
     pending: PendingAction | None  # what the Engine has yet to do about its options
     began_s: float  # when the Engine was started last, by the monotonic clock
     lock: Entry | None  # None: nobody has ever taken it
-    managers: Mapping[str, bool]  # on servers: whether each Swarm manager is reachable, by name
-    voters: tuple[str, ...] = ()  # Consul's servers, by name
-    alive: tuple[str, ...] = ()  # those of them that answer
+    objection: Objection | None = None  # to the restart or reboot that is due
     needs_reboot: bool = False  # the step `kernel` needs one, and the spec allows it
     is_going_down: bool = False  # the reboot has been requested
     store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
@@ -61,6 +60,10 @@ class RestartState:
         return awaits_restart(self.pending)
 
     @property
+    def disruption(self) -> Disruption:
+        return "reboot" if self.needs_reboot else "restart-engine"
+
+    @property
     def is_restarted(self) -> bool:
         """Whether the restart that was due has happened."""
         if self.pending is None or not self.is_restart_due:
@@ -69,7 +72,7 @@ class RestartState:
 
 
 def observe(spec: NodeSpec, host: Host) -> RestartState:
-    """Read what is pending here. Only a server with something to do observes the other servers."""
+    """Read what is pending here. Only a node with a restart due observes the cluster."""
     pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
     engine = host.systemd.unit(paths.ENGINE_UNIT)
     state = RestartState(
@@ -77,7 +80,6 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         pending=PendingAction.parse(pending_text),
         began_s=engine.started_at_s,
         lock=_read_lock(spec, host),
-        managers={},
         needs_reboot=_is_reboot_due(spec, host),
         is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
         hostname=restart_on_wrong_hostname.observe(host),
@@ -88,19 +90,9 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
     has_something_to_do = state.needs_reboot or state.pending is not None
     if has_something_to_do and spec.updates.window is not None:
         state = replace(state, updated_node=_other_node_being_updated(spec, host))
-    if not spec.is_server or not has_something_to_do:
+    if state.is_restarted or not (state.is_restart_due or state.needs_reboot):
         return state
-    alive: list[str] = []
-    for member in host.consul.members():
-        if member.server and member.alive:
-            alive.append(member.name)
-    voters = host.consul.voters()
-    return replace(
-        state,
-        managers=_manager_reachability(spec, host),
-        voters=tuple(voters.values()),
-        alive=tuple(alive),
-    )
+    return replace(state, objection=own_objection(spec, host, state.disruption))
 
 
 def _read_lock(spec: NodeSpec, host: Host) -> Entry | None:
@@ -134,20 +126,6 @@ def _is_classic(spec: NodeSpec, host: Host) -> bool:
     return mode.decide(spec, host, info).is_classic
 
 
-def _manager_reachability(spec: NodeSpec, host: Host) -> Mapping[str, bool]:
-    """Return the Swarm's managers, by name, and whether each can be reached."""
-    if _is_classic(spec, host):
-        return host.consul.instances(MANAGER_SERVICE)
-    managers: dict[str, bool] = {}
-    for node in host.engine.swarm_nodes():
-        if node.role != "manager":
-            continue
-        # A rebuilt machine has a dead entry of the same name, which counts until it is removed.
-        is_other_entry_reachable = managers.get(node.name, True)
-        managers[node.name] = is_other_entry_reachable and node.is_reachable
-    return managers
-
-
 def diff(spec: NodeSpec, state: RestartState) -> Plan:
     """Take the lock, restart the Engine or reboot, and release the lock: each in its own round."""
     if state.is_going_down:
@@ -168,29 +146,33 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
         return done(summary, is_pending=hostname.is_restart_untried, notice=hostname.message)
     if state.is_restarted:
         return wait("the Engine to be a healthy member again")
-    awaited = _awaited_before_restart(spec, state, lock)
+    return _restart_under_lock(state, key, lock)
+
+
+def _restart_under_lock(state: RestartState, key: str, lock: Entry) -> Plan:
+    session = lock.held_by(state.node)
+    awaited = _awaited_before_restart(state, lock)
     if awaited:
         return wait(awaited)
+    if state.objection:  # before the lock is taken, so that other nodes can have it
+        return guard.postponed(state.disruption, state.objection)
     if not session:
         reason = "take the lock for restarting the Engine"
         return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))
     if state.needs_reboot:
         return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
-    reason = hostname.message or f"{paths.DAEMON_JSON} changed"
+    reason = state.hostname.message or f"{paths.DAEMON_JSON} changed"
     return change(RestartUnit(paths.ENGINE_UNIT, reason, session))
 
 
-def _awaited_before_restart(spec: NodeSpec, state: RestartState, lock: Entry) -> str:
-    """Return what this node has to wait for before it restarts its Engine; "" for nothing."""
+def _awaited_before_restart(state: RestartState, lock: Entry) -> str:
+    """Return the restart or update of another node that this one waits for; "" for none."""
     is_ours = bool(lock.held_by(state.node))
     if lock.session and not is_ours:
         return f"{_holder_name(lock)} to restart its Engine"
     if state.updated_node and not is_ours:
         return f"{state.updated_node} to be updated"
-    if spec.servers < 3:  # with two, any restart loses the quorum, so waiting does not help
-        return ""
-    missing = missing_servers(state.managers, state.voters, state.alive)
-    return f"{missing} before the Engine is restarted" if missing else ""
+    return ""
 
 
 def _holder_name(lock: Entry) -> str:
@@ -201,36 +183,6 @@ def _holder_name(lock: Entry) -> str:
     if re.fullmatch(NODE_NAME_PATTERN, lock.value):
         return lock.value
     return "another node"
-
-
-def missing_servers(
-    managers: Mapping[str, bool], voters: Collection[str], alive: Collection[str]
-) -> str:
-    """Return the absent servers that forbid taking one more down; "" if the quorum allows it.
-
-    `managers` says whether each Swarm manager is reachable, by name; `voters` are Consul's servers.
-    """
-    unreachable_managers: list[str] = []
-    for name, is_reachable in sorted(managers.items()):
-        if not is_reachable:
-            unreachable_managers.append(name)
-    if _loses_majority(len(managers), len(unreachable_managers)):
-        return f"Swarm manager {_absent_names(unreachable_managers)}"
-    dead_voters = set(voters) - set(alive)
-    if _loses_majority(len(voters), len(dead_voters)):
-        return f"Consul server {_absent_names(sorted(dead_voters))}"
-    return ""
-
-
-def _absent_names(absent: list[str]) -> str:
-    """Return the names of absent servers; without any, a third one has yet to join."""
-    return " and ".join(absent) or "no. 3"
-
-
-def _loses_majority(servers: int, absent: int) -> bool:
-    """Whether this many servers lose their majority once one more of them is absent."""
-    left = servers - absent - 1
-    return servers > 0 and left < majority(servers)
 
 
 STEP = Step(

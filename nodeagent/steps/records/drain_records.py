@@ -18,6 +18,7 @@ from nodeagent.machine import json_text, records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Service, SwarmNode
 from nodeagent.machine.sanitize_output import one_line
+from nodeagent.steps.disruption.local_data import LocalData
 
 CORDON_LABEL = "nodeagent.drain"
 MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up
@@ -53,7 +54,7 @@ class DrainRequest:
     timeout_s: Annotated[int, records.Key("within_s")] = (
         MOVE_TIMEOUT_S  # for new tasks to start running
     )
-    is_forced: bool = False  # drain the node even if a new task does not run
+    is_forced: bool = False  # drain the node even if a new task does not run, or lacks its data
 
     def dump(self) -> str:
         return records.dump(self)
@@ -81,6 +82,7 @@ class DrainStatus:
     id: str  # of the request
     state: str  # moving | done | stopped
     message: Annotated[str, records.Key("sentence")]
+    local_data: tuple[LocalData, ...] = ()  # the services for whose data it has stopped
 
     def dump(self) -> str:
         return records.dump(self)

@@ -52,6 +52,11 @@ class KvKeys:
         return f"{self.prefix}worker/set-aside"
 
     @property
+    def local_data(self) -> str:
+        """The services that could start away from their data: see steps/disruption/."""
+        return f"{self.prefix}worker/local-data"
+
+    @property
     def unschedulable_tasks(self) -> str:
         """What servers of 0.2.0 write in place of `service_failures`."""
         return f"{self.prefix}worker/stranded"
@@ -153,6 +158,10 @@ class KvKeys:
     def drain_status(self, node: str) -> str:
         """The progress of that request, as the servers report it."""
         return f"{self.node_prefix(node)}moved"
+
+    def shared_storage(self, node: str) -> str:
+        """This node's volumes and mount points whose data other nodes can reach too."""
+        return f"{self.node_prefix(node)}shared-storage"
 
     def traits(self, node: str) -> str:
         """What this node publishes from its spec: see node_traits.py."""

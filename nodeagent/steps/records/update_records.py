@@ -3,6 +3,7 @@
 - `UpdateJobState`: what nodeagent-update.service has found and done here (`paths.UPDATES`).
 - `UpdateReport`: what a node reports of that to the servers, in Consul at `nodes/NODE/updates`.
 - `UpdateSlot`: which node is being updated, at `worker/updates`, where only servers can write.
+  All workers read it, so it quotes no error.
 
 Each is JSON. Root on a worker can write anything into that worker's report, so its texts are cut to
 a few short lines when it is read.
@@ -19,6 +20,7 @@ from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.sanitize_output import one_line
 
 MAX_HISTORY_ENTRIES = 10
+FORCED_SUFFIX = " force"  # ends a request of `nodeagent update --now --force`
 _MAX_LINES = 100
 _MAX_LINE_LENGTH = 200
 
@@ -138,6 +140,7 @@ class UpdateSlot:
     requesting_nodes: Annotated[tuple[str, ...], records.Key("asking")] = ()
     # Increased whenever all nodes are to check for updates.
     check_serial: Annotated[int, records.Key("look")] = 0
+    is_forced: bool = False  # the node is drained even if services have data there
     release: str = ""  # the newest nodeagent that a server offers to all, as `VERSION SHA256`
 
     def dump(self) -> str:

@@ -293,7 +293,8 @@ def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change
         entry = swarm_nodes.by_id(entries, departure.swarm_id)
         if entry is not None and entry.availability != "drain":
             reason = f"drain {node}, which leaves"
-            yield ChangeSwarmNode(entry.id, reason, availability="drain")
+            # `leave` has asked about its data before it wrote this record.
+            yield ChangeSwarmNode(entry.id, reason, availability="drain", is_forced=True)
         elif entry is None or not state.tasks.get(entry.id):
             new_value = f"drained {departure.swarm_id}"
             seen_index = state.entry(key).index

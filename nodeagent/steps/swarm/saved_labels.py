@@ -126,6 +126,7 @@ def restore_and_save(
             f"give {node}, which has joined the Swarm again, its labels and availability back",
             availability=availability if availability != current.availability else "",
             labels=restored_labels,
+            is_forced=True,  # if it is drained, then by the owner
         )
     if recorded is not None or not restored.is_default:
         yield _write_record(spec, node, restored, entries)

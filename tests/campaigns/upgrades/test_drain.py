@@ -118,7 +118,8 @@ def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(
         message = cluster.status(server)["sentence"]
         print(message)
         assert "cannot move: its new task fails" in message
-        assert "unhealthy" in message
+        command = message.partition("(on a server: ")[2].partition(")")[0]
+        assert "unhealthy" in server.sh(command)
         # Here they are given up while they are still starting.
         said = first.run("nodeagent", "drain", "--timeout=4", check=False, timeout_s=120)
         print(said.stdout)

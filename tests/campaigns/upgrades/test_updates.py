@@ -207,7 +207,8 @@ def test_an_update_that_fails_is_named_on_all_nodes(
     repositories.publish(lab, source, repositories.SECURITY, bad, script)
     wait_due(server, [victim], repositories.KERNEL)
     server.run("nodeagent", "update", "--now")
-    wait_stopped(others, f"worker-a: {why}")
+    wait_stopped(others, "worker-a: its update has failed")
+    assert why in " ".join(server.sh("nodeagent update", timeout_s=120).split())
     print(server.run("nodeagent", "status", "--cluster", check=False).stdout)
     listed = server.run("docker", "node", "ls", "--format={{.Hostname}} {{.Status}}").stdout
     assert [line for line in listed.splitlines() if "Ready" not in line] in ([], ["worker-a Down"])

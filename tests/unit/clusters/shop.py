@@ -52,6 +52,13 @@ class Shop:
     def create(self, name: str, *nodes: str, **fields: object) -> None:
         self.orchestrator.create(name, [self.nodes[node].id for node in nodes], **fields)
 
+    def only_on(self, node: str, *, is_constraint: bool = True) -> dict[str, Any]:
+        """A template that suits one node: by a constraint, or as only the Swarm can tell."""
+        id_ = self.nodes[node].id
+        if is_constraint:
+            return template(Placement={"Constraints": [f"node.id == {id_}"]})
+        return template(Resources={"OnlyOn": id_})
+
     def task_nodes(self, service: str) -> list[str]:
         names = {node.id: name for name, node in self.nodes.items()}
         return sorted(names[id_] for id_ in self.orchestrator.running(service))

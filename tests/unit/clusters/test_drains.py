@@ -22,7 +22,7 @@ KEYS = KvKeys("nodeagent/demo/")
 
 
 def mounted(**mount: Any) -> dict[str, Any]:
-    return {"TaskTemplate": template(container={"Mounts": [mount]})}
+    return {"TaskTemplate": template(container={"Mounts": [{"Source": "/srv", **mount}]})}
 
 
 def assert_untouched(shop: Shop, name: str) -> None:
@@ -341,11 +341,13 @@ def test_tasks_are_spread_one_service_at_a_time_and_only_if_the_spec_wants_it() 
     assert_untouched(shop, "server11")
 
 
-@pytest.mark.parametrize(("key", "updates"), [("node.id", 0), ("engine.labels.id", 1)])
-def test_a_service_that_cannot_be_spread_is_tried_once_at_most(key: str, updates: int) -> None:
+@pytest.mark.parametrize(("is_constraint", "updates"), [(True, 0), (False, 1)])
+def test_a_service_that_cannot_be_spread_is_tried_once_at_most(
+    is_constraint: bool, updates: int
+) -> None:
     shop = Shop()
     shop.configure(balance=True)
-    only_there = template(Placement={"Constraints": [f"{key} == {shop.nodes['worker21'].id}"]})
+    only_there = shop.only_on("worker21", is_constraint=is_constraint)
     shop.create("web", *["worker21"] * 3, TaskTemplate=only_there, UpdateConfig=START_FIRST)
     shop.rounds(18, seconds=rebalance.NODE_CHANGE_DELAY_S)
     assert shop.orchestrator.updates["web"] == updates

@@ -13,9 +13,8 @@ from nodeagent.converge.cycle import apply_change
 from nodeagent.features.disk import image_ref_hashes
 from nodeagent.features.drain import service_with_tasks
 from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
-from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm_services import SwarmService, endpoint_settings
+from nodeagent.machine.swarm_services import endpoint_settings
 from nodeagent.steps.records import drain_records
 from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.branches import Apply, killed_at_each_change
@@ -157,7 +156,7 @@ def test_whenever_the_server_is_killed_no_task_is_missing(fault: str, action: st
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        ("failing", "web cannot move: its new task fails (task: non-zero exit (137): unhealthy"),
+        ("failing", "web cannot move: its new task fails (on a server: docker service ps"),
         ("hanging", "web cannot move: its new task does not run after 20 s"),
     ],
 )
@@ -196,9 +195,9 @@ def test_a_new_task_that_runs_at_the_second_try_replaces_the_old_one() -> None:
     assert (len(shop.orchestrator.wanted("web")), shop.orchestrator.fewest["web"]) == (1, 1)
 
 
-@pytest.mark.parametrize(("key", "updates"), [("node.id", 0), ("engine.labels.id", 2)])
+@pytest.mark.parametrize(("is_constraint", "updates"), [(True, 0), (False, 2)])
 def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
-    key: str, updates: int
+    is_constraint: bool, updates: int
 ) -> None:
     def make_and_let_the_swarm_act(change: Change, host: Host) -> None:
         apply_change(change, host)
@@ -206,7 +205,7 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
             shop.orchestrator.tick(list(shop.nodes.values()))
 
     shop = Shop(make_and_let_the_swarm_act)
-    only_there = template(Placement={"Constraints": [f"{key} == {shop.nodes['worker21'].id}"]})
+    only_there = shop.only_on("worker21", is_constraint=is_constraint)
     shop.create("web", "worker21", TaskTemplate=only_there, UpdateConfig=START_FIRST)
     answer = shop.drain("worker21")
     assert answer.message == (
@@ -215,24 +214,6 @@ def test_a_service_that_suits_no_other_node_does_not_hold_a_drain_up(
     shop.undrain("worker21")
     shop.until(lambda: shop.task_nodes("web") == ["worker21"])
     assert shop.orchestrator.updates["web"] == updates
-
-
-@pytest.mark.parametrize(
-    ("constraint", "may_run"),
-    [
-        ("node.hostname==Worker1.example.com", True),
-        ("node.hostname == worker2", False),
-        ("node.role != worker", False),
-        ("node.labels.disk == SSD", True),
-        ("node.labels.gpu == yes", False),
-        ("node.labels.gpu != yes", True),
-        ("node.platform.arch == aarch64", True),
-    ],
-)
-def test_constraints_that_exclude_a_node(constraint: str, may_run: bool) -> None:
-    node = SwarmNode("id", "worker1", "worker", "ready", labels={"disk": "ssd"})
-    spec = {"TaskTemplate": template(Placement={"Constraints": [constraint]})}
-    assert service_with_tasks.Workload(SwarmService("web", 1, spec), ()).may_run_on(node) == may_run
 
 
 def test_a_service_with_a_task_that_finds_no_node_is_not_updated() -> None:

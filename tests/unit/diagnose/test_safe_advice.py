@@ -74,6 +74,7 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"systemctl restart containerd", "its containers run on, and the Engine finds it again"),
     (r"systemctl restart (nodeagent|systemd-)", "it comes back as it was"),
     (r"systemctl stop nodeagent.service", "started again at the end"),
+    (r"docker service update --detach --constraint-add ", "its tasks are there already"),
     (r"docker service update --force ", "replaces tasks as the owner's own updates do"),
     (r"systemctl reboot", "a machine that does not come back was lost before"),
     (r"systemctl (disable|stop) ", "another's program, which is said: see the risk"),

@@ -71,6 +71,7 @@ class FakeEngine:
     """
 
     def __init__(self, machine: Machine) -> None:
+        self.volume_entries: tuple[JsonObject, ...] = ()
         self.machine = machine
         self.world = machine.world
         self.runs_with: str | None = None  # the text of daemon.json as it was last read
@@ -407,6 +408,10 @@ class FakeEngine:
 
     def swarm_update_service(self, service: SwarmService, spec: JsonObject | None) -> str:
         return self._require_manager().orchestrator.update(service, spec, self.swarm_nodes())
+
+    def volumes(self) -> tuple[JsonObject, ...]:
+        self._require_running()
+        return self.volume_entries
 
     def has_tasks(self) -> bool:
         self._require_running()

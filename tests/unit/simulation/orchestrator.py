@@ -238,9 +238,14 @@ class Orchestrator:
 
 
 def _matches(template: JsonObject, node: SwarmNode) -> bool:
-    """Whether a node meets the constraints; of an Engine's labels, `id` is the node's id here."""
+    """Whether a node meets the constraints; they can name its id or its host name.
+
+    `OnlyOn` stands for a reservation that only one node can meet.
+    """
+    if nested_object(template, "Resources").get("OnlyOn", node.id) != node.id:
+        return False
     for constraint in nested_object(template, "Placement").get("Constraints", ()):
-        if ("==" in constraint) != (constraint.rpartition("=")[2].strip() == node.id):
+        if ("==" in constraint) != (constraint.rpartition("=")[2].strip() in (node.id, node.name)):
             return False
     return True
 

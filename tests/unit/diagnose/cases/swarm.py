@@ -63,6 +63,7 @@ def backups(hours_ago: float, **others: Any) -> dict[str, Any]:
     return {"backups": json.dumps({"every_s": 3600, "since": at, "taken_at": at, **others})}
 
 
+DB_ON_WORKER = {"service": "shop_db", "node": "worker1", "hostnames": ["worker1"]}
 CASES = (
     Case("no-backup", "swarm.backups", "none yet", backups(0.6, taken_at=0)),
     Case(
@@ -70,6 +71,13 @@ CASES = (
         "swarm.backups",
         "deletes 19 backups in 2 h",
         backups(0, expiring=19, expires_at=NOW + 7200),
+    ),
+    Case("volume", "swarm.data", "shop_db has data on worker1", {"swarm.data": [DB_ON_WORKER]}),
+    Case(
+        "restart",
+        "swarm.postponed",
+        "the step restart has postponed",
+        {"steps": [{"name": "restart", "state": "waiting", "sentence": "x", "code": "local-data"}]},
     ),
     Case("old-backup", "swarm.backups", "the last is 4 h old", backups(4)),
     Case(

@@ -366,7 +366,9 @@ def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:
     assert rolling_update.awaited_before_next_slot(server.spec, state) == ""
     two = tuple(entry for entry in state.cluster.swarm if entry.name != "server13")
     state = replace(state, cluster=replace(state.cluster, swarm=two))
-    assert rolling_update.awaited_before_next_slot(server.spec, state) == "Swarm manager no. 3"
+    assert "only 2 of 3 Swarm managers" in rolling_update.awaited_before_next_slot(
+        server.spec, state
+    )
 
 
 def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() -> None:
@@ -399,7 +401,8 @@ def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> No
         result = cycle(machine)
         assert result.is_ready
         assert "updates have stopped: worker21: " in result.message
-        assert "No space left on device" in result.message
+        assert "No space left on device" not in result.message, "every worker reads that line"
+        assert ("No space left on device" in str(result.results)) == (machine is victim)
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
@@ -732,7 +735,7 @@ def test_records_keep_the_keys_that_other_releases_read() -> None:
     slot_text = (
         '{"number": 7, "node": "w1", "phase": "of-a-newer-release", "since": 1.5, "availability": '
         '"active", "lacking": 1, "trouble": "t", "requests": {"w1": "1.5"}, "asking": ["w1"], '
-        '"look": 2, "release": "r"}'
+        '"look": 2, "is_forced": false, "release": "r"}'
     )
     job = (
         '{"looked": 1.5, "due": ["d"], "held": ["h"], "stops_containers": true, "trouble": "t", '
@@ -754,7 +757,8 @@ def test_a_unit_that_crashes_is_a_failed_update() -> None:
     with contextlib.suppress(StopIteration):
         for _ in rounds(world, 10):
             pass
-    assert slot(world).problem == "worker21: nodeagent-update.service fails: MemoryError"
+    assert slot(world).problem == "worker21: its update has failed"
+    assert "nodeagent-update.service fails: MemoryError" in str(cycle(victim).results)
     unit = victim.systemd.units[paths.UPDATE_UNIT]
     assert unit == replace(unit, active="failed")
     assert isinstance(unit, Unit)

@@ -14,6 +14,7 @@ from nodeagent.machine.ssh_login import RemoteResult
 from nodeagent.operations.provision import machine_list
 from nodeagent.operations.provision.machine_identity import IDENTITY_SCRIPT
 from nodeagent.operations.provision.machine_list import Target
+from nodeagent.operations.remote import disruption
 from tests.unit.fakes import FakeClock
 
 ADDRESSES = {
@@ -54,6 +55,7 @@ class Machines:
         self.answers: dict[str, Answer] = {STATUS: cluster_status()}  # of all, by arguments
         self.own_answers: dict[tuple[str, str], Answer] = {}  # by name and arguments
         self.hostnames: dict[str, str] = {}  # by the name, where another machine answers
+        self.swarm: dict[str, Any] = {}  # nodes, services and tasks, as the Engine lists them
         self.calls: list[tuple[str, str]] = []
         self.stdin = b""
 
@@ -68,6 +70,8 @@ class Machines:
         if stdin == IDENTITY_SCRIPT.encode():
             hostname = self.hostnames.get(name, name)
             return printed({"hostname": hostname, "spec": "cluster: demo"})
+        if stdin == disruption.CLUSTER_SCRIPT.encode():
+            return printed({"peers": "", "members": "", **self.swarm})
         self.calls.append((name, command))
         self.stdin += stdin
         answer = self.own_answers.get((name, command)) or self.answers[command]

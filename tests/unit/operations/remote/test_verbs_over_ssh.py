@@ -151,6 +151,32 @@ def test_a_change_goes_to_one_server_only(typed: str, sent: str, machines: Machi
 
 
 @pytest.mark.parametrize(
+    ("typed", "sent"),
+    [
+        ("drain demo worker1", "drain --timeout=300 --force worker1"),
+        ("update demo --now", "update --now --force"),
+    ],
+)
+def test_data_on_a_node_stops_a_verb_here_whichever_release_the_servers_have(
+    typed: str, sent: str, machines: Machines, capfd: pytest.CaptureFixture[str]
+) -> None:
+    usable = {"Spec": {"Role": "worker", "Availability": "active"}, "Status": {"State": "ready"}}
+    template = {"ContainerSpec": {"Mounts": [{"Type": "volume", "Source": "data"}]}}
+    spec = {"Name": "db", "Mode": {"Replicated": {}}, "TaskTemplate": template}
+    task = {"ServiceID": "1", "NodeID": "worker1", "DesiredState": "running"}
+    machines.swarm = {
+        "nodes": [{"ID": name, "Description": {"Hostname": name}, **usable} for name in ADDRESSES],
+        "services": [{"ID": "1", "Version": {"Index": 1}, "Spec": spec}],
+        "tasks": [{**task, "Status": {"State": "running"}}],
+    }
+    machines.answers[""] = printed({"mounts": "", "volumes": []})
+    assert main(typed.split()) == Exit.BLOCKED
+    assert "--constraint-add node.hostname==worker1 db\n" in capfd.readouterr().err
+    machines.answers[sent] = DONE
+    assert main([*typed.split(), "--force"]) == Exit.OK
+
+
+@pytest.mark.parametrize(
     ("typed", "message"),
     [
         ("status demoo", "there is no directory demoo"),

@@ -14,6 +14,7 @@ from nodeagent.converge.cycle import apply_change, run_cycle
 from nodeagent.errors import HostError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
+from nodeagent.steps.disruption.answer import Objection
 from nodeagent.steps.engine import rolling_restart
 from nodeagent.steps.engine.engine_state import PendingAction
 from nodeagent.steps.engine.rolling_restart import RestartState
@@ -25,10 +26,9 @@ from tests.unit.fakes import Machine, World, make_spec
 
 SERVER, WORKER = make_spec("server"), make_spec("worker")
 DUE = PendingAction("restart", 50.0)
-THREE = {"server11": True, "server12": True, "server13": True}
-NAMES = tuple(THREE)
-CLASSIC = {f"10.10.0.1{number}:4000": True for number in (1, 2, 3)}
-FREE = RestartState("server11", DUE, 10.0, None, THREE, NAMES, NAMES)
+OBJECTION = Objection("quorum-at-risk", "server13 is away")
+POSTPONED = ["wait the restart of the Engine, which is postponed: server13 is away"]
+FREE = RestartState("server11", DUE, 10.0, None)
 MINE = replace(FREE, lock=Entry("server11", 7, "session-1"))
 NONE = ["done no restart of the Engine is due"]
 TAKE = ["do take the lock for restarting the Engine"]
@@ -73,31 +73,9 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
         pytest.param(
             replace(MINE, updated_node="worker21"), DO, id="its-update-waits-for-this-restart"
         ),
+        pytest.param(replace(FREE, objection=OBJECTION), POSTPONED, id="a-server-is-away"),
         pytest.param(
-            replace(FREE, managers={**THREE, "server13": False}),
-            ["wait Swarm manager server13 before the Engine is restarted"],
-            id="a-manager-is-away",
-        ),
-        pytest.param(
-            replace(FREE, managers={"server11": True, "server12": True}),
-            ["wait Swarm manager no. 3 before the Engine is restarted"],
-            id="a-manager-has-not-joined-yet",
-        ),
-        pytest.param(
-            replace(FREE, alive=NAMES[:2]),
-            ["wait Consul server server13 before the Engine is restarted"],
-            id="a-consul-server-is-away",
-        ),
-        pytest.param(
-            replace(MINE, alive=NAMES[:2]),
-            ["wait Consul server server13 before the Engine is restarted"],
-            id="away-only-after-the-lock-was-taken",
-        ),
-        pytest.param(
-            replace(FREE, managers=dict.fromkeys("abcde", True), voters=tuple("abcde"),
-                    alive=tuple("abcd")),
-            TAKE,
-            id="one-of-five-away",
+            replace(MINE, objection=OBJECTION), POSTPONED, id="away-only-after-the-lock-was-taken"
         ),
         pytest.param(replace(FREE, pending=None, needs_reboot=True), TAKE, id="a-reboot"),
         pytest.param(
@@ -109,15 +87,6 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             replace(MINE, pending=None, needs_reboot=True, is_going_down=True),
             ["wait the reboot"],
             id="a-reboot-that-was-asked-for",
-        ),
-        pytest.param(
-            replace(FREE, managers={}, voters=(), alive=()), TAKE, id="a-worker-asks-nobody",
-        ),
-        pytest.param(replace(FREE, managers=CLASSIC), TAKE, id="classic-all-managers-answer"),
-        pytest.param(
-            replace(FREE, managers={**CLASSIC, "10.10.0.13:4000": False}),
-            ["wait Swarm manager 10.10.0.13:4000 before the Engine is restarted"],
-            id="classic-a-manager-fails-its-check",
         ),
         pytest.param(
             replace(FREE, pending=None, store_missed=True),
@@ -154,12 +123,6 @@ def test_a_lock_that_is_lost_before_the_change_forbids_it(change: Change) -> Non
     with pytest.raises(HostError, match="another node may go on"):
         change.apply(machine.host)
     assert (machine.systemd.restarts, machine.systemd.reboots) == before
-
-
-def test_two_servers_can_spare_none_and_do_not_wait_for_ever() -> None:
-    spec = make_spec("server", servers=2, join="[10.10.0.11, 10.10.0.12]")
-    state = replace(FREE, managers={"a": True, "b": True}, voters=("a", "b"), alive=("a", "b"))
-    assert plan_lines(rolling_restart.diff(spec, state)) == TAKE
 
 
 def changed(world: World) -> list[Machine]:
@@ -220,14 +183,14 @@ def test_in_a_classic_swarm_consul_says_which_managers_answer() -> None:
     world = classic_cluster(workers=1)
     converge_classic(world)
     one, other = world.machines["server11"], world.machines["server13"]
-    one.files.texts[paths.ENGINE_RESTART_PENDING] = DUE.dump()
-    assert dict(rolling_restart.observe(one.spec, one.host).managers) == CLASSIC
+    one.files.texts[paths.ENGINE_RESTART_PENDING] = PendingAction("restart", 1e9).dump()
+    assert (
+        plan_lines(rolling_restart.diff(one.spec, rolling_restart.observe(one.spec, one.host)))
+        == TAKE
+    )
     other.system_engine.remove_container("swarm-manager")
-    state = rolling_restart.observe(one.spec, one.host)
-    assert dict(state.managers) == {**CLASSIC, "10.10.0.13:4000": False}
-    assert plan_lines(
-        rolling_restart.diff(one.spec, replace(state, pending=PendingAction("restart", 1e9)))
-    ) == ["wait Swarm manager 10.10.0.13:4000 before the Engine is restarted"]
+    plan = rolling_restart.diff(one.spec, rolling_restart.observe(one.spec, one.host))
+    assert "Swarm manager 10.10.0.13:4000 does not answer" in plan.waits_for
 
 
 @pytest.mark.parametrize(

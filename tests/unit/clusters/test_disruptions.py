@@ -1,0 +1,179 @@
+"""Whoever asks, no task starts away from its data, and no quorum is lost."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from nodeagent import paths
+from nodeagent.agent import metrics
+from nodeagent.converge.changes import Change, Reboot, RestartUnit
+from nodeagent.converge.cluster_changes import ChangeSwarmNode
+from nodeagent.converge.cycle import run_cycle
+from nodeagent.converge.plan import Step, change
+from nodeagent.operations.leave import leave_cluster
+from nodeagent.steps.disruption.guard import guarded
+from nodeagent.steps.records.update_records import FORCED_SUFFIX
+from tests.unit.clusters.native import converge, cycle, ready_cluster, run_until_idle
+from tests.unit.clusters.shop import START_FIRST, Shop, template
+from tests.unit.fakes import World, make_spec
+from tests.unit.features.updates import test_updates as updates
+
+MOUNTS = {"Mounts": [{"Type": "bind", "Source": "/srv/db"}]}
+WITH_DATA = template(container=MOUNTS)
+
+
+def create_db(world: World, node: str) -> None:
+    [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
+    swarm.orchestrator.create("db", [world.machines[node].engine.node_id], TaskTemplate=WITH_DATA)
+    cycle(world.machines["server11"])
+
+
+def pin_db(world: World, node: str) -> None:
+    engine = world.machines["server11"].engine
+    [db] = [service for service in engine.swarm_services() if service.name == "db"]
+    pinned = template(container=MOUNTS, Placement={"Constraints": [f"node.hostname=={node}"]})
+    engine.swarm_update_service(db, {**db.spec, "TaskTemplate": pinned})
+
+
+def test_a_drain_stops_before_its_first_change_until_the_service_is_pinned() -> None:
+    shop = Shop()
+    shop.create("web", "worker21", UpdateConfig=START_FIRST)
+    create_db(shop.world, "worker21")
+    answer = shop.drain("worker21")
+    assert (answer.state, [each.service for each in answer.local_data]) == ("stopped", ["db"])
+    assert not shop.swarm.node_labels.get("worker21")
+    assert not shop.orchestrator.updates
+    pin_db(shop.world, "worker21")
+    assert shop.drain("worker21").state == "done"
+    assert "it is drained" in cycle(shop["worker21"]).message
+    shop.undrain("worker21")
+    shop.rounds(3)
+    assert shop.task_nodes("db") == ["worker21"]
+    assert "drained" not in cycle(shop["worker21"]).message
+
+
+def test_a_forced_drain_goes_on() -> None:
+    shop = Shop()
+    create_db(shop.world, "worker21")
+    drainer = shop.drainer("worker21")
+    drainer.request_drain("asked", 300, is_forced=True)
+    run_until_idle(shop.world)  # with the guard, unlike the rounds of `shop`
+    assert shop.swarm.drained == {"worker21"}
+
+
+def test_a_drain_stops_if_the_service_loses_its_constraint_meanwhile() -> None:
+    shop = Shop()
+    shop.create("web", "worker21", UpdateConfig=START_FIRST)
+    create_db(shop.world, "worker21")
+    pin_db(shop.world, "worker21")
+    drainer = shop.drainer("worker21")
+    request = drainer.request_drain("asked", 300, is_forced=False)
+    shop.until(lambda: shop.swarm.paused)
+    shop.update("db", {**shop.spec("db"), "TaskTemplate": WITH_DATA})
+    assert drainer.wait_for_drain(request, lambda _: None).state == "stopped"
+    assert shop.task_nodes("db") == ["worker21"]
+
+
+def test_shared_storage_that_only_the_worker_knows_of_holds_no_drain_up() -> None:
+    shop = Shop()
+    create_db(shop.world, "worker21")
+    shop["worker21"].files.texts[paths.MOUNT_TABLE] = "filer:/srv /srv nfs4 rw 0 0\n"
+    shop.round()
+    assert shop.drain("worker21").state == "done"
+
+
+@pytest.mark.parametrize("how", ["asking", "without-quorum", "without-agent"])
+@pytest.mark.parametrize("node", ["worker21", "server12"])
+def test_a_node_with_data_leaves_only_by_force(node: str, how: str) -> None:
+    shop = Shop()
+    create_db(shop.world, node)
+    machine = shop[node]
+    machine.systemd.start(paths.AGENT_UNIT)
+    if how == "without-agent":
+        machine.systemd.stop(paths.AGENT_UNIT)
+
+    def leave(*, is_forced: bool) -> str:
+        step = leave_cluster.leave_step(
+            without_quorum=how == "without-quorum", is_forced=is_forced, attempt=f"1{is_forced:d}"
+        )
+        for _ in range(8):
+            result = run_cycle(machine.spec, machine.host, [step], lambda _: None)
+            cycle(shop["server11"])
+            shop.orchestrator.tick(list(shop["server11"].engine.swarm_nodes()))
+        return result.message
+
+    assert f"--constraint-add node.hostname=={node} db" in leave(is_forced=False)
+    assert shop.task_nodes("db") == [node]
+    assert leave(is_forced=True) == "ready"
+
+
+@pytest.mark.parametrize("node", ["worker21", "server12"])
+def test_an_engine_is_restarted_only_once_its_service_is_pinned(node: str) -> None:
+    world = ready_cluster()
+    create_db(world, node)
+    machine = world.machines[node]
+    restarts = machine.systemd.restarts
+    machine.spec = make_spec(machine.spec.role, engine="{log: {max_size: 20m}}")
+    run_until_idle(world)
+    waiting = cycle(machine).worst_result
+    assert waiting is not None
+    assert (waiting.name, waiting.code) == ("restart", "local-data")
+    assert machine.systemd.restarts == restarts
+    assert not any(entry.session for entry in world.kv.values()), "others can have the lock"
+    pin_db(world, node)
+    converge(world)
+    assert machine.systemd.restarts == restarts + 1
+
+
+def test_consul_is_restarted_only_once_the_third_server_is_back() -> None:
+    world = ready_cluster()
+    server, third = world.machines["server11"], world.machines["server13"]
+    third.lose_power()
+    server.spec = replace(server.spec, join=(*server.spec.join, "provider=aws"))
+    run_until_idle(world, run=lambda machine: None if machine is third else cycle(machine))
+    result = cycle(server)
+    assert result.is_ready, "so it still manages the members"
+    assert "the restart of Consul is postponed: Consul server server13 does not" in result.message
+    third.boot()
+    converge(world)
+    assert "postponed" not in cycle(server).message
+
+
+def test_updates_pass_over_a_node_with_data_until_they_are_forced() -> None:
+    world = updates.updated_cluster()
+    create_db(world, "worker21")
+    updates.make_due(world, updates.ENGINE)
+    worker = world.machines["worker21"]
+    for _ in updates.rounds(world):
+        assert "worker21" not in updates.drained(world)
+    assert [each.name for each in world.machines.values() if not each.updater.installed] == [
+        "worker21"
+    ]
+    result = cycle(worker)
+    assert "its updates are postponed: db has data on worker21" in result.message
+    steps = {each.name: each.as_json() for each in result.results}
+    text = metrics.render({}, {"state": "ready", "ready_s": None, "steps": steps}, {})
+    assert 'nodeagent_postponed{step="updates",reason="local-data"} 1' in text
+    worker.files.write(paths.UPDATE_REQUESTED, f"1{FORCED_SUFFIX}", 0o600)
+    [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
+    for _ in updates.rounds(world):
+        swarm.orchestrator.tick(list(world.machines["server11"].engine.swarm_nodes()))
+    assert worker.updater.installed
+
+
+@pytest.mark.parametrize("kind", ["restart", "reboot", "drain"])
+def test_a_new_step_is_held_back_without_asking_itself(kind: str) -> None:
+    world = ready_cluster()
+    create_db(world, "server12")
+    server = world.machines["server12"]
+    changes: dict[str, Change] = {
+        "restart": RestartUnit(paths.ENGINE_UNIT, "for a new feature"),
+        "reboot": Reboot(paths.REBOOT_REQUESTED, "for a new feature"),
+        "drain": ChangeSwarmNode(server.engine.node_id, "drain it", availability="drain"),
+    }
+    plan = change(changes[kind])
+    step = guarded(Step("new", (), lambda _spec, _host: None, lambda _spec, _state: plan))
+    [result] = run_cycle(server.spec, server.host, [step], lambda _: None).results
+    assert (result.state, result.code, result.changes) == ("waiting", "local-data", 0)

@@ -1,0 +1,108 @@
+"""Nothing restarts a daemon, drains a node or reboots a machine past `steps/disruption/`.
+
+A step's plan cannot: it passes the guard, which has to know each kind of change that could. All
+other code that could is listed here, with the reason for which it may.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Mapping
+
+import pytest
+
+from nodeagent.agent.step_order import STEPS
+from nodeagent.steps.disruption import guard
+from tests.unit.project.test_architecture import SOURCES, nodes_of
+
+#: The adapters' methods that can end a daemon, a task or a vote.
+METHOD = re.compile(
+    r"systemd\.(restart|restart_no_block|stop|disable|reboot)$|consul\.leave$"
+    r"|\.swarm_(set_node|update_node|demote_self|leave|remove_node)$"
+    r"|engine\.(run|restart|remove)_container$"
+)
+#: Commands that do the same, in a script or among the words of a program that is started.
+COMMAND = re.compile(
+    r"systemctl\W+(restart|stop|reboot|disable --now)|--availability|swarm\W+leave"
+    r"|nodeagent (drain|leave)\b"
+)
+JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["steps/disruption/guard.py"]))
+GUARDED_FOLDERS = ("steps/", "features/")
+
+_LEAVE = "`departure.objection` is asked before each plan"
+_LOST = "the quorum is lost already"
+_NO_DAEMON = "the unit is none of Docker's or Consul's"
+ALLOWED = {
+    "converge/cluster_changes.py DemoteThisNode": _LEAVE,
+    "converge/cluster_changes.py LeaveConsul": _LEAVE,
+    "converge/cluster_changes.py LeaveSwarm": "a step leaves only a Swarm that it cannot work in",
+    "converge/cluster_changes.py RemoveSwarmNode": "the node is down, or has left",
+    "features/drain/on_shutdown.py ShutdownDrain": _NO_DAEMON,
+    "features/overlay_fdb/timer.py FdbRepairTimer": _NO_DAEMON,
+    "features/ports/firewall.py _RemoveTables": _NO_DAEMON,
+    "features/updates/job.py UpdateJob": "it runs in the update slot, for which a server has asked",
+    "operations/adoption/on_node.py": _NO_DAEMON,
+    "operations/leave/departure.py": _LEAVE,
+    "operations/leave/leave_cluster.py": _LEAVE,
+    "operations/provision/install.py": _NO_DAEMON,
+    "operations/provision/machine_image.py": "the machine is in no cluster",
+    "operations/recover/lost_quorum.py": _LOST,
+    "operations/recover/recovery_changes.py": _LOST,
+    "operations/remote/push_node.py": "`push` has asked, and the node's own verbs ask again",
+    "operations/remote/uninstall.py": "`leave` asks on the node, or the whole cluster is removed",
+    "operations/uninstall.py": "the node has left, or the owner has added --force",
+}
+
+
+def is_disruptive(file: str, node: ast.AST) -> bool:
+    """Whether this code can disrupt a node by itself, and not through a step's plan."""
+    if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]).endswith("SCRIPT"):
+        return bool(COMMAND.search(ast.unparse(node.value)))
+    if not isinstance(node, ast.Call):
+        return False
+    called = ast.unparse(node.func)
+    if re.search(r"(\.execute|StartTransientUnit|shell\.\w+)$", called):
+        return bool(COMMAND.search(ast.unparse(node)))
+    is_applied_directly = called.endswith(".apply") and called.partition("(")[0] in JUDGED_CHANGES
+    is_in_no_step = called in JUDGED_CHANGES and not file.startswith(GUARDED_FOLDERS)
+    return bool(METHOD.search(called)) or is_applied_directly or is_in_no_step
+
+
+def ways_past_the_guard(sources: Mapping[str, str]) -> set[str]:
+    """Return each as `FILE`, for an operation, or else as `FILE DEFINITION`."""
+    found = set()
+    for file, text in sources.items():
+        module = nodes_of(text)[0]
+        assert isinstance(module, ast.Module)
+        for statement in () if file.startswith("machine/") else module.body:
+            name = getattr(statement, "name", "")
+            is_judged = file.startswith("converge/") and name in JUDGED_CHANGES
+            if not is_judged and any(is_disruptive(file, node) for node in ast.walk(statement)):
+                found.add(file if file.startswith("operations/") else f"{file} {name}")
+    return found
+
+
+def test_every_way_past_the_guard_is_listed_with_its_reason() -> None:
+    assert ways_past_the_guard(SOURCES) == set(ALLOWED)
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("converge/changes.py", "class Kick:\n def apply(self, host): host.systemd.restart(UNIT)"),
+        ("features/new/job.py", "def run(host): host.systemd.reboot()"),
+        ("features/new/job.py", "def run(host): RestartUnit(UNIT, '').apply(host)"),
+        ("features/new/job.py", "def run(host): host.systemd.execute('systemctl', 'restart', U)"),
+        ("features/new/job.py", "def run(h): h.engine.swarm_update_node(I, availability='drain')"),
+        ("operations/new.py", "def diff(spec, state): return change(Reboot(MARKER, ''))"),
+        ("operations/remote/new.py", "KICK_SCRIPT = 'systemctl restart docker'"),
+    ],
+)
+def test_a_new_way_is_seen(file: str, text: str) -> None:
+    assert len(ways_past_the_guard({file: text})) == 1
+
+
+def test_every_step_but_identity_has_the_guard() -> None:
+    unguarded = [step.name for step in STEPS if step.guard is not guard.guarded(step).guard]
+    assert unguarded == ["identity"]
