@@ -17,6 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent import cli, paths
+from nodeagent.agent import catalogue_status
 from nodeagent.agent.health_reports import HealthReports
 from nodeagent.converge.cycle import Cycle, StepResult
 from nodeagent.diagnose import run_checks
@@ -39,10 +40,12 @@ from nodeagent.spec.spec import Backups
 from nodeagent.steps.records import worker_records
 from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.native import cycle, ready_cluster
+from tests.unit.clusters.test_moves import shop_with_web
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import Machine, World
 from tests.unit.features.backups.test_failures import job_of
 from tests.unit.features.service_failures.test_failed_task import ID, NO_SOURCE, RUNC, VOLUME
+from tests.unit.features.updates import test_updates
 
 MARK = "zebrafish"
 KEYS = KvKeys("nodeagent/demo/")
@@ -344,6 +347,35 @@ def test_the_status_in_the_catalogue(state: Any, monkeypatch: pytest.MonkeyPatch
     HealthReports(server.host).update_consul(Cycle((result,)))
     assert update.call_args.args[2].startswith(f"{state} at engine")
     assert MARK not in str(update.call_args_list)
+
+
+def test_a_drain_whose_new_task_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = shop_with_web()
+    shop.orchestrator.failing.add("web")
+    restart = shop.orchestrator._restart
+
+    def fail_with_mark(task: Any, state: str, _error: str, nodes: Any) -> None:
+        restart(task, state, LOG, nodes)
+
+    monkeypatch.setattr(shop.orchestrator, "_restart", fail_with_mark)
+    assert "its new task fails" in shop.drain(OWN_WORKER, within_s=20).message
+    assert "web cannot move" in readable_by(shop[OWN_WORKER])
+    assert MARK not in readable_by(shop[OWN_WORKER])
+
+
+def test_an_update_that_fails() -> None:
+    world = test_updates.updated_cluster()
+    test_updates.make_due(world, test_updates.ENGINE)
+    for machine in world.machines.values():
+        machine.updater.error = LOG
+    for _ in test_updates.rounds(world, 10):
+        pass
+    slot = test_updates.slot(world)
+    assert slot.phase == "failed"
+    assert MARK not in slot.dump()
+    on_that_node = cycle(world.machines[slot.node])
+    assert MARK in str(on_that_node.results)
+    assert MARK not in catalogue_status.status_line(on_that_node)
 
 
 def test_the_digest_of_a_worker() -> None:
