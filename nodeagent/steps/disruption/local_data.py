@@ -17,6 +17,7 @@ from nodeagent.machine.sanitize_output import one_line
 from nodeagent.machine.swarm_constraints import attributes, meets_constraints
 from nodeagent.machine.swarm_mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.machine.swarm_services import SwarmService, SwarmTask
+from nodeagent.steps.records.worker_records import Name
 
 
 @frozen_dataclass
@@ -31,9 +32,9 @@ class Pinning:
 class LocalData:
     """A service that could start away from its data. Workers read this, so it has only names."""
 
-    service: str
-    node: str  # which has data of it
-    hostnames: tuple[str, ...]  # of the node of each of its tasks, as a constraint has to write it
+    service: Name
+    node: Name  # which has data of it
+    hostnames: tuple[Name, ...]  # of the node of each of its tasks, as a constraint has to write it
 
     @property
     def pinning(self) -> Pinning | None:

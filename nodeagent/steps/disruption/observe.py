@@ -10,6 +10,7 @@ a restart that is to repair it is not held up.
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
@@ -26,6 +27,7 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.steps.disruption import answer, local_data
 from nodeagent.steps.disruption.answer import ClusterView, Disruption, Objection, Voters
 from nodeagent.steps.disruption.local_data import LocalData
+from nodeagent.steps.records import worker_records
 from nodeagent.steps.records.kv_keys import KvKeys
 from nodeagent.steps.swarm import mode
 
@@ -37,7 +39,7 @@ class _LocalDataRecord:
 
 def dump_local_data(found: Sequence[LocalData]) -> str:
     """Return the value of `KvKeys.local_data`; "" for no key."""
-    return records.dump(_LocalDataRecord(tuple(found))) if found else ""
+    return json.dumps(worker_records.to_json(_LocalDataRecord(tuple(found)))) if found else ""
 
 
 def parse_local_data(text: str) -> tuple[LocalData, ...]:
