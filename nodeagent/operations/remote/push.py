@@ -168,27 +168,28 @@ class Pusher:
         }
         self._change_nodes(rollout, [pushes[plan.machine] for plan in rollout.changing])
         # Record what the directory asks for on those nodes that needed no change for it.
-        outdated = [
-            plan.machine
-            for plan in plans
-            if not plan.has_work and plan.base_text != plan.state.pushed_spec
-        ]
+        outdated = [plan.machine for plan in plans if self._has_outdated_base(plan)]
         self.cluster.installer.in_parallel(lambda each: pushes[each].record_base(), outdated)
         if rollout.changing or not rollout.is_servers_only:
             self.renew_user_data(plans)
         if rollout.is_servers_only:
             self._report_nodes_behind(rollout)
 
+    def running_servers(self, states: Mapping[Target, NodeState]) -> list[Target]:
+        """Return the listed servers that are servers now; raises RefusedError if there is none."""
+        servers = [each for each in states if each.role == "server" and states[each].is_server]
+        if not servers:
+            raise RefusedError(
+                f"no server in {self.cluster.directory.machines_file} answers as one: start one, "
+                "or correct its line. To replace all servers, first add the new ones, and then "
+                "demote the old"
+            )
+        return servers
+
     def read_cluster_yaml(self, states: Mapping[Target, NodeState]) -> Cluster:
         """Return the settings in cluster.yaml, for which a server fills in what is left out."""
         directory = self.cluster.directory
-        servers = [each for each in _running_servers(states) if each.role == "server"]
-        if not servers:
-            raise RefusedError(
-                f"no server in {directory.machines_file} answers as one: start one, or correct its "
-                "login. To replace all servers, first add the new ones, and then demote the old"
-            )
-        for server in servers:
+        for server in self.running_servers(states):
             servers_spec = push_plan.parse_or_none(states[server].confirmed_spec)
             if servers_spec is not None:
                 return directory.cluster_yaml().parse_for(servers_spec)
@@ -257,7 +258,7 @@ class Pusher:
         """
         absent = [self.cluster.machine(name) for name in left_out]
         servers = [each for each in self.cluster.servers if each in states or each in absent]
-        present_servers = _running_servers(states)
+        present_servers = [machine for machine, state in states.items() if state.is_server]
         has_same_roles = set(present_servers) == set(servers) - set(absent)
         if has_same_roles and cluster.servers >= len(servers):
             return cluster
@@ -292,9 +293,14 @@ class Pusher:
 
     def _find_unlisted_nodes(self, states: Mapping[Target, NodeState]) -> dict[str, str]:
         """Return their roles by their names, from a ready server if there is one."""
-        servers = [each for each in _running_servers(states) if each.role == "server"]
+        servers = self.running_servers(states)
         server = max(servers, key=lambda each: states[each].status.state == "ready")
         return node_state.find_unlisted_nodes(self.cluster, server)
+
+    def _has_outdated_base(self, plan: NodePlan) -> bool:
+        is_new = plan.base_text != plan.state.pushed_spec
+        has_new_keys = bool(push_serial.pushed_keys(self.cluster.directory, plan))
+        return not plan.has_work and (is_new or has_new_keys)
 
     def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:
         """Go through the nodes. If that stops, say what is left."""
@@ -325,11 +331,6 @@ class Pusher:
                 f"{', '.join(behind)}: may lack settings of {path}; see "
                 f"nodeagent push {path} --plan"
             )
-
-
-def _running_servers(states: Mapping[Target, NodeState]) -> list[Target]:
-    """Return the machines that are servers now, whatever the list says."""
-    return [machine for machine, state in states.items() if state.is_server]
 
 
 def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[NodePlan]:

@@ -154,6 +154,8 @@ class NodePush:
         self.has_drained = plan.state.is_drained_by_push
         if plan.is_drained_first:
             self._drain()
+        elif plan.can_be_drained and self.is_forced:
+            self._request_drain()  # it is not ready, perhaps because its agent waits for this
         problem = self._install_new() or self._wait_ready()
         if problem:
             self._roll_back(problem)
@@ -176,7 +178,7 @@ class NodePush:
 
     def record_base(self) -> None:
         """End the push on the node, and record there what the directory has asked for."""
-        changed = push_serial.changed_text(self.plan, self.push)
+        changed = push_serial.changed_text(self.cluster.directory, self.plan, self.push)
         files = {"pushed.yaml": self.plan.base_text, "changed.json": changed}
         self._finish(self.plan.new_text, files)
 

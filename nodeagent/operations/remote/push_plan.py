@@ -117,9 +117,13 @@ class NodePlan:
         return is_changed or self.release is not None
 
     @property
+    def can_be_drained(self) -> bool:
+        """Whether its Engine restarts, and other nodes can take its tasks."""
+        return self.restarts_engine and self.has_peers and not self.state.is_classic
+
+    @property
     def is_drained_first(self) -> bool:
-        can_drain = self.has_peers and not self.state.is_classic
-        return self.restarts_engine and can_drain and self.state.status.state == "ready"
+        return self.can_be_drained and self.state.status.state == "ready"
 
     @property
     def disruptions(self) -> list[tuple[Target, Disruption]]:

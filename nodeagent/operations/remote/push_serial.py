@@ -30,6 +30,8 @@ from nodeagent.spec import settings
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"
 MAX_SERIAL = 10**9  # a node that reports a higher one is not believed
+_ID = "[0-9a-f]{1,32}"
+# $1 is the size of the record, which comes on standard input.
 RECORD_SCRIPT = f"""set -eu
 umask 077
 mkdir -p {paths.PUSH}
@@ -69,10 +71,15 @@ def check(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> None:
     """Raise RefusedError if the directory would undo a push that it has not seen."""
     directory = cluster.directory
     seen = read(directory)
-    undone = [(push, line) for push, line in _affected(cluster, plans) if not seen.follows(push)]
+    undone: dict[tuple[Push, str], list[str]] = {}  # the names of the nodes
+    for push, node, change in _affected(cluster, plans):
+        if not seen.follows(push):
+            undone.setdefault((push, change), []).append(node)
     if not undone:
         return
-    lines = "".join(f"  {line} ({push})\n" for push, line in undone)
+    lines = "".join(
+        f"  {', '.join(nodes)}: {change} ({push})\n" for (push, change), nodes in undone.items()
+    )
     newest = max(push.serial for push, _ in undone)
     raise RefusedError(
         f"{directory.path} is an older copy of the cluster's directory, and would undo this:\n"
@@ -83,8 +90,8 @@ def check(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> None:
     )
 
 
-def _affected(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> Iterator[tuple[Push, str]]:
-    """Yield the earlier pushes whose work differs from the directory, each with a line about it.
+def _affected(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> Iterator[tuple[Push, str, str]]:
+    """Yield the earlier pushes whose work differs from the directory, each with a node and how.
 
     That includes what is not changed now: with a new serial, this copy could change it later.
     """
@@ -93,12 +100,12 @@ def _affected(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> Iterator[tup
         for change in (*plan.merge.changes, *plan.merge.postponed):
             push = last_pushes.get(settings.dotted(change.key))
             if push is not None:
-                yield push, f"{plan.machine.name}: {describe_change(change)}"
+                yield push, plan.machine.name, describe_change(change)
     planned = [plan.machine for plan in plans]
     by_node = _servers_record(plans)
     for machine in cluster.machines:
         if machine not in planned and machine.name in by_node:
-            yield by_node[machine.name], f"{machine.name}: is left out, so its settings are unknown"
+            yield by_node[machine.name], machine.name, "any of its settings, since it is left out"
 
 
 def begin(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLock) -> Push:
@@ -109,7 +116,7 @@ def begin(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLock) -> 
     directory = cluster.directory
     by_node = _servers_record(plans)
     last = _newest([read(directory), *by_node.values()])
-    changing = [plan.machine.name for plan in plans if plan.merge.pushed_keys]
+    changing = [plan.machine.name for plan in plans if pushed_keys(directory, plan)]
     if not changing:
         _write(directory, last)
         return last
@@ -127,16 +134,34 @@ def begin(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLock) -> 
     return push
 
 
-def changed_text(plan: NodePlan, push: Push) -> str:
+def pushed_keys(directory: ClusterDirectory, plan: NodePlan) -> list[str]:
+    """Return the dotted keys of the settings that a node is to have from this push.
+
+    A new machine was installed with those in its own file, so the first push takes them over.
+    """
+    merge = plan.merge
+    keys = [settings.dotted(key) for key in merge.pushed_keys]
+    own_keys = directory.node_yaml(plan.machine.name).dotted_keys
+    own_sections = tuple(f"{key}." for key in own_keys)
+    differing = {each.key for each in (*merge.local_edits, *merge.postponed)}
+    recorded = _parse(plan.state.changed_json)
+    for key in merge.merged:
+        name = settings.dotted(key)
+        if f"{name}.".startswith(own_sections) and key not in differing and name not in recorded:
+            keys.append(name)
+    return keys
+
+
+def changed_text(directory: ClusterDirectory, plan: NodePlan, push: Push) -> str:
     """Return the text for paths.PUSH_CHANGED on a node that has got its plan from this push."""
-    pushed = {settings.dotted(key): push for key in plan.merge.pushed_keys}
+    pushed = dict.fromkeys(pushed_keys(directory, plan), push)
     return records.dump(_LastPushes(_parse(plan.state.changed_json) | pushed))
 
 
 def read(directory: ClusterDirectory) -> Push:
     """Return the last push that the directory has seen; raises UsageError."""
     text = re.sub("#.*", "", directory.files.read(_file(directory)) or "").strip()
-    found = re.fullmatch(r"(\d{1,10})(?: +(\w{1,32}))?", text or "0", re.ASCII)
+    found = re.fullmatch(f"([0-9]{{1,10}})(?: +({_ID}))?", text or "0")
     if found is None:
         raise UsageError(
             f"{_file(directory)} has no serial: after a merge in git, leave only the highest "
@@ -170,4 +195,8 @@ def _newest(pushes: Iterable[Push]) -> Push:
 
 def _parse(text: str) -> dict[str, Push]:
     record = records.parse(_LastPushes, text) or _LastPushes()
-    return {name: push for name, push in record.pushes.items() if 0 < push.serial < MAX_SERIAL}
+    return {
+        name: push
+        for name, push in record.pushes.items()
+        if 0 < push.serial < MAX_SERIAL and re.fullmatch(_ID, push.id)
+    }

@@ -6,6 +6,7 @@ interruption, and the directory's list is changed last, so this does too.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -21,6 +22,7 @@ from nodeagent.operations.remote.cluster import RemoteCluster
 from nodeagent.operations.remote.node_state import NodeState
 from nodeagent.operations.remote.push import Pusher, Rollout
 from nodeagent.operations.remote.push_lock import PushLock
+from nodeagent.operations.remote.status import listed_servers
 from nodeagent.operations.remote.uninstall import leave_and_reset, save_keys
 from nodeagent.steps.records.kv_keys import KvKeys
 
@@ -36,15 +38,17 @@ class RemoveRequest:
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
 
 
-def remove_machine(pusher: Pusher, request: RemoveRequest) -> None:
+def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> None:
     """Take a machine out of its cluster, nodeagent off it, and it off the list.
 
-    Raises RefusedError where the cluster or a service would suffer, and HostError.
+    `held` is the cluster's lock, if the caller has it. Raises RefusedError where the cluster or a
+    service would suffer, and HostError.
     """
     cluster = pusher.cluster
     machine = cluster.machine(request.name)
     destroyed = [machine] if request.is_destroyed else []
-    with push_lock.hold(cluster, destroyed, is_plan=request.is_plan) as lock:
+    own_lock = push_lock.hold(cluster, destroyed, is_plan=request.is_plan)
+    with contextlib.nullcontext(held) if held else own_lock as lock:
         answers = node_state.read_states(cluster, cluster.machines)
         _check_answers(cluster, machine, answers, is_destroyed=request.is_destroyed)
         states = node_state.answered(answers)
@@ -52,6 +56,8 @@ def remove_machine(pusher: Pusher, request: RemoveRequest) -> None:
             states.pop(machine, None)
         cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
         removal = _Removal(pusher, lock, request, machine, states)
+        if not request.is_destroyed:  # only a server can tell what the removal does to services
+            pusher.running_servers(states)
         removal.check_disruption()
         rollout = removal.plan_fewer_servers()
         if request.is_plan:
@@ -87,7 +93,7 @@ def _check_answers(
     elif answer.is_paused:
         resume = machine.login.command_line("nodeagent resume")
         raise RefusedError(f"{machine.name} is paused: run {resume}")
-    if cluster.servers == [machine]:
+    if listed_servers(cluster) == [machine]:
         raise _only_server_error(cluster, machine)
 
 

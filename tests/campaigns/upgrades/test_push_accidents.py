@@ -137,7 +137,7 @@ def test_the_manuals_example_leaves_a_database_with_its_data(site: Site) -> None
 def test_an_older_copy_undoes_nothing(site: Site) -> None:
     site.laptop.must("mkdir clone/nodes && echo 'balance: true' >clone/nodes/server-p1.yaml")
     said = site.refused("nodeagent push clone")
-    assert "worker-p1: engine.log.max_size: 50m -> (default) (push 1 by " in said
+    assert "worker-p1, server-p1: engine.log.max_size: 50m -> (default) (push 1 by " in said
     assert "git pull" in said
     site.laptop.must("git -C clone pull -q && nodeagent push clone")
     assert "balance: true" in site.server.read(str(paths.SPEC))

@@ -47,7 +47,7 @@ def test_bootstrap_from_an_inventory(owner: Owner) -> None:
     in_git = owner.laptop.must("cd demo && git init -q && git add . && git ls-files")
     assert in_git.split()[:-2] == [
         *(".gitignore", "cluster.yaml", "fingerprints", "known_hosts", "machines.txt"),
-        "nodes/birch.yaml",
+        *("nodes/birch.yaml", "serial"),
     ]
     assert "There is nothing to change" in owner.laptop.must(PUSH)
 

@@ -135,8 +135,9 @@ class Shell:
     ) -> int:
         """Run `drain` on a server, for any node."""
         assert (script, arguments[0]) == (RUN_NODEAGENT, "drain")
-        self._log_in(machine, script)
-        node = self.nodes[arguments[-1]]
+        asked, node = self._log_in(machine, script), self.nodes[arguments[-1]]
+        if not asked.is_server and asked is not node:  # a worker can drain only itself
+            return Exit.BLOCKED
         if not node.is_member or not self.model.has_quorum("engine"):
             return Exit.BLOCKED
         self.before_change(node, "drain")
@@ -287,7 +288,13 @@ def secrets_for(role: Role, servers_text: str) -> str:
 def user_data(servers_spec: str, role: Role, servers_secrets: str) -> str:
     node_spec = spec.parse(servers_spec, "node.yaml", spec.Spec)
     secrets = Secret(secrets_for(role, servers_secrets)) if servers_secrets else None
-    return cloud_config.render(node_spec, role, secrets)
+    entries = [
+        {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
+        for file in cloud_config.staged_files(node_spec, role, secrets)
+        if file.path != str(paths.CLOUD_INIT_SCRIPT)  # which is slow to write and to read as YAML
+    ]
+    header = cloud_config.HEADER.format(role=role, cluster=node_spec.cluster)
+    return header + json.dumps({"write_files": entries})
 
 
 def _unpack(archive: bytes) -> dict[str, str]:
@@ -311,17 +318,25 @@ class Laptop:
     """The directory `demo` of a cluster with the server alder, and the workers birch and cedar."""
 
     def __init__(
-        self, names: tuple[str, ...] = ("alder", "birch", "cedar"), *, is_secured: bool = False
+        self,
+        names: tuple[str, ...] = ("alder", "birch", "cedar"),
+        *,
+        servers: int = 1,
+        is_secured: bool = False,
     ) -> None:
         self.directory = ClusterDirectory(Path("demo"), FakeFiles({}))
         self.said: list[str] = []
         self.model = ClusterModel()
         self.shell = Shell(self.model)
         self._usual = CLUSTER_YAML.replace("security: off\n", "") if is_secured else CLUSTER_YAML
+        join = ", ".join(f"10.0.0.{number + 1}" for number in range(servers))
+        self._usual = self._usual.replace("servers: 1", f"servers: {servers}")
+        self._usual = self._usual.replace("[10.0.0.1]", f"[{join}]")
         keys = keys_of("demo") if is_secured else ""
         machines = []
         for number, name in enumerate(names, 1):
-            machine = Target(name, name, f"10.0.0.{number}", "server" if number == 1 else "worker")
+            role: Role = "server" if number <= servers else "worker"
+            machine = Target(name, name, f"10.0.0.{number}", role)
             text = f"{self._usual}role: {machine.role}\n"
             secrets = secrets_for(machine.role, keys)
             self.model.nodes[name] = Node(name, machine.address, text, text, secrets=secrets)

@@ -228,17 +228,9 @@ def test_the_only_server_is_removed_once_there_is_another() -> None:
     assert laptop["birch"].settings["join"] == ["10.0.0.2"]
 
 
-def three_servers() -> Laptop:
-    laptop = Laptop()
-    promote(laptop)
-    laptop.push()
-    laptop.shell.installed_on.clear()
-    return laptop
-
-
 @pytest.mark.parametrize("edit", ["consul", "engine", "role"])
 def test_while_a_server_is_down_no_other_one_is_restarted(edit: str) -> None:
-    laptop = three_servers()
+    laptop = Laptop(servers=3)
     laptop["cedar"].is_up = False
     laptop.write("balance: true\n", "nodes/alder.yaml")
     assert laptop.push(left_out=["cedar"]) == ["alder"]
@@ -257,7 +249,7 @@ def test_while_a_server_is_down_no_other_one_is_restarted(edit: str) -> None:
 
 
 def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() -> None:
-    laptop = three_servers()
+    laptop = Laptop(servers=3)
     laptop.edit("cluster.yaml", "1.22", "2.0")
 
     def fail(_node: Node, script: str) -> None:
@@ -288,9 +280,26 @@ def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, way_o
     assert ("cedar" in laptop.shell.forced_drains) == (way_on == "force")
 
 
+def test_no_node_is_removed_while_the_list_names_no_server_that_knows_its_data() -> None:
+    laptop = Laptop()
+    laptop.model.services.append(Service("db", "cedar"))
+    laptop.edit("machines.txt", "1  server", "1  worker")
+    laptop.edit("machines.txt", "2  worker", "2  server")
+    with pytest.raises(RefusedError, match="correct its line"):
+        laptop.remove("cedar")
+
+
+def test_force_also_drains_a_node_that_is_not_ready() -> None:
+    laptop = Laptop()
+    laptop["cedar"].reported["status_json"] = '{"state": "waiting", "is_running": true}'
+    laptop.write(OPTION, "nodes/cedar.yaml")
+    laptop.push(is_forced=True)
+    assert (laptop.shell.forced_drains, laptop["cedar"].drained_by) == (["cedar"], "")
+
+
 @pytest.mark.parametrize("refusal", ["quorum", "paused", "answer", "on-node"])
 def test_a_refused_removal_of_a_server_leaves_the_number_of_servers(refusal: str) -> None:
-    laptop = three_servers()
+    laptop = Laptop(servers=3)
     before = laptop.read("cluster.yaml")
     laptop["cedar"].is_up = refusal != "quorum"
     laptop["birch"].reported["is_paused"] = refusal == "paused"
@@ -309,7 +318,7 @@ def test_a_refused_removal_of_a_server_leaves_the_number_of_servers(refusal: str
 
 
 def test_push_raises_the_number_of_servers_to_that_in_the_list() -> None:
-    laptop = three_servers()
+    laptop = Laptop(servers=3)
     laptop.edit("cluster.yaml", "servers: 3", "servers: 2")
     laptop.edit("cluster.yaml", ", 10.0.0.3", "")
     laptop["alder"].spec = laptop["alder"].spec.replace("servers: 3", "servers: 2")
@@ -320,7 +329,7 @@ def test_push_raises_the_number_of_servers_to_that_in_the_list() -> None:
 
 @pytest.mark.parametrize("edited", ["2", "3"])
 def test_remove_counts_the_servers_that_run_whatever_role_the_list_has(edited: str) -> None:
-    laptop = three_servers()
+    laptop = Laptop(servers=3)
     laptop.edit("machines.txt", f"{edited}  server", f"{edited}  worker")
     laptop.remove("cedar")
     assert (laptop["alder"].settings["servers"], laptop["birch"].is_server) == (2, True)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from nodeagent.errors import HostError, RefusedError, UsageError
-from nodeagent.operations.remote import push_node
+from nodeagent.operations.remote import push_lock, push_node, remove
 from tests.unit.operations.remote.cluster_model import BAD_OPTION, Node
 from tests.unit.operations.remote.nodes import Killed, Laptop
 
@@ -45,7 +45,7 @@ def test_an_older_copy_is_refused_with_what_it_would_undo(way_on: str) -> None:
     second.write(BALANCE)
     message = refusal(second.push)
     assert message == refusal(lambda: second.push(is_plan=True, overwrite=True, is_forced=True))
-    assert "  birch: ports.public: [443] -> (default) (push 1 by " in message
+    assert "  birch, cedar, alder: ports.public: [443] -> (default) (push 1 by " in message
     assert "balance" not in message
     assert (first.shell.installed_on, second.read("serial")) == ([], "")
     if way_on == "pull":
@@ -83,13 +83,24 @@ def test_an_edit_on_a_node_that_was_written_into_the_directory_is_not_undone() -
     assert "birch: balance: true -> (default)" in refusal(second.push)
 
 
+def test_the_own_settings_that_a_machine_was_installed_with_are_not_undone() -> None:
+    first = Laptop()
+    second = first.clone()
+    first.write(BALANCE, "nodes/birch.yaml")
+    first["birch"].spec = first["birch"].pushed_spec = first["birch"].spec + BALANCE
+    first.pusher.push_servers()
+    assert "birch: balance: true -> (default)" in refusal(second.push)
+    serial = first.read("serial")
+    assert (first.push(), first.read("serial")) == ([], serial)
+
+
 def test_an_older_copy_gets_no_new_serial_by_leaving_a_node_out() -> None:
     first = Laptop()
     second = first.clone()
     first.write(BALANCE, "nodes/birch.yaml")
     first.push()
     second.write(PORTS)
-    assert "birch: is left out" in refusal(lambda: second.push(left_out=["birch"]))
+    assert "birch: any of its settings" in refusal(lambda: second.push(left_out=["birch"]))
 
 
 def test_two_pushes_with_the_same_serial_are_told_apart() -> None:
@@ -181,6 +192,14 @@ def test_no_verb_runs_beside_a_push() -> None:
     assert [message.partition(" (")[0] for message in messages] == [
         "another command is changing this cluster"
     ] * 3
+
+
+def test_a_command_that_has_the_lock_can_remove_a_node() -> None:
+    laptop = Laptop(servers=3)
+    with push_lock.hold(laptop.pusher.cluster) as lock:
+        remove.remove_machine(laptop.pusher, remove.RemoveRequest("cedar"), lock)
+        assert "another command" in refusal(laptop.push)
+    assert not laptop["cedar"].is_installed
 
 
 @pytest.mark.parametrize("has_other_pushed", [False, True])
