@@ -507,6 +507,17 @@ def with_consul_image(cluster: Cluster, image: str) -> Cluster:
     return dataclasses.replace(cluster, consul=consul)
 
 
+def for_role(cluster: Cluster, role: Role) -> Spec:
+    """Return the spec of a node with this role.
+
+    A worker gets neither of the owner's commands: it never runs them, and they may have a password.
+    """
+    values = {field.name: getattr(cluster, field.name) for field in dataclasses.fields(Cluster)}
+    if role == "worker":
+        values["backups"] = dataclasses.replace(cluster.backups, before=None, send=None)
+    return Spec(**values, role=role)
+
+
 def _with_worker_labels(cluster: Cluster) -> Cluster:
     """Return the cluster with its own `labels` as the ones that workers may give themselves."""
     return dataclasses.replace(cluster, worker_labels=allowed_labels(cluster.labels))

@@ -118,12 +118,20 @@ def summarise(
         taken_at=index.taken_at,
         sent_at=index.sent_at,
         tried_at=max([index.taken_at, *(failure.at for failure in index.failures.values())]),
-        has_command=spec.backups.send is not None,
+        has_command=_has_send_command(spec, index),
         error=", ".join(map(_describe_failure, sorted(index.failures))),
         unassigned=", ".join(unassigned),
         expiring=len(expiring),
         expires_at=state.lowered_at + saved_state.SMALLER_SIZE_DELAY_S if expiring else 0.0,
     )
+
+
+def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
+    """A worker's spec lacks `backups.send`, so it goes by what the servers have lately done."""
+    if spec.is_server:
+        return spec.backups.send is not None
+    has_sent = any(backup.is_sent for backup in index.backups[-2:])
+    return has_sent or retention.SEND_COMMAND in index.failures
 
 
 def _describe_failure(name: str) -> str:

@@ -197,14 +197,8 @@ def check_size(user_data: str, fix: str) -> None:
 
 def _spec_for_role(cluster: Cluster, role: Role) -> Spec:
     """Return the spec for one role. It omits `agent`, which is not needed after installation."""
-    values = {}
-    for field in dataclasses.fields(Cluster):
-        values[field.name] = getattr(cluster, field.name)
-    values["agent"] = Agent()
-    values["role"] = role
-    if role == "worker":
-        values["restore"] = Restore()
-    return Spec(**values)
+    restore = cluster.restore if role == "server" else Restore()
+    return dataclasses.replace(spec.for_role(cluster, role), agent=Agent(), restore=restore)
 
 
 @functools.lru_cache(maxsize=2)  # `bootstrap` checks the text of each role, and then reads it

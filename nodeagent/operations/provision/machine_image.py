@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import fields, replace
+from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -27,7 +27,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.operations import uninstall
 from nodeagent.operations.provision import baked_settings
 from nodeagent.operations.provision.cloud_config import STAGING_DIRECTORY
-from nodeagent.spec.spec import Cluster, NodeSpec, Spec
+from nodeagent.spec.spec import Cluster, NodeSpec, for_role
 from nodeagent.steps.classic import membership
 from nodeagent.steps.consul import consul_runtime
 from nodeagent.steps.consul import step as consul
@@ -65,8 +65,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
 
     Raises RefusedError when an operator must act, and HostError after `BAKE_TIMEOUT_S`.
     """
-    shared = {field.name: getattr(cluster, field.name) for field in fields(Cluster)}
-    written = Spec(**shared, role="worker")  # a spec needs a role, and a cluster file has none
+    written = for_role(cluster, "worker")  # a spec needs a role, and a cluster file has none
     resolved = NodeSpec(
         consul_runtime.resolve_runtime(written, host)
     )  # an image has no address of its own

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -159,12 +158,11 @@ def desired_specs(
             for entry in spec.allowed_labels(own.labels):
                 if machine.role == "worker" and entry not in cluster.worker_labels:
                     allowed_labels += [entry, worker_labels.only_on(entry, machine.name)]
-    specs = {}
-    for machine, own in own_settings.items():
-        values = {field.name: getattr(own, field.name) for field in dataclasses.fields(Cluster)}
-        values["worker_labels"] = tuple(dict.fromkeys(allowed_labels))
-        specs[machine] = Spec(**values, role=machine.role)
-    return specs
+    allowed = tuple(dict.fromkeys(allowed_labels))
+    return {
+        machine: replace(spec.for_role(own, machine.role), worker_labels=allowed)
+        for machine, own in own_settings.items()
+    }
 
 
 def plan_node(

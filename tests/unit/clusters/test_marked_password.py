@@ -46,6 +46,7 @@ from tests.unit.fakes import Machine, World
 from tests.unit.features.backups.test_failures import job_of
 from tests.unit.features.service_failures.test_failed_task import ID, NO_SOURCE, RUNC, VOLUME
 from tests.unit.features.updates import test_updates
+from tests.unit.operations.remote.nodes import Laptop
 
 MARK = "zebrafish"
 KEYS = KvKeys("nodeagent/demo/")
@@ -336,6 +337,18 @@ def test_the_spec_of_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
     job_of(server, before=command).run_due_tasks()
     assert "backups/index" in readable_by(world.machines[OTHER_WORKER])
     assert MARK not in readable_by(world.machines[OTHER_WORKER])
+
+
+def test_the_spec_that_a_worker_gets_by_a_push_or_in_its_user_data() -> None:
+    laptop = Laptop()
+    laptop.write(f"backups: {{before: dump {MARK}, send: copy {MARK}}}\n")
+    laptop.push()
+    assert MARK in laptop["alder"].spec
+    assert MARK not in laptop["birch"].spec + laptop["birch"].pushed_spec
+    for role, has_it in (("server", True), ("worker", False)):
+        user_data = laptop.directory.files.read(Path(f"demo/{role}.yaml"))
+        assert user_data is not None
+        assert (MARK in user_data) == has_it
 
 
 @pytest.mark.parametrize("state", ["blocked", "failing", "waiting", "due"])
