@@ -106,6 +106,7 @@ class Bootstrap:
         one cannot be reached or does not become ready.
         """
         self.directory.check_own_cloud_config()
+        self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
         self.shell.add_targets(request.targets)
         facts = self.installer.inspect_all(request.targets)
         requested_names = set(facts)
