@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from nodeagent.operations.provision.machine_list import Target
     from nodeagent.operations.remote.cluster import RemoteCluster
     from nodeagent.operations.remote.node_state import NodeState
+    from nodeagent.operations.remote.push_lock import PushLock
 
 
 def add_to(verbs: Any) -> None:
@@ -41,9 +42,21 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when it is done or only planned, and 3 in a script without --plan or --yes."""
-    from nodeagent.operations.remote import node_state, uninstall
+    from nodeagent.operations.remote import push_lock
 
     cluster = open_cluster(arguments.directory)
+    left_out = [cluster.machine(name) for name in arguments.without]
+    is_plan = arguments.plan or not (arguments.yes or can_ask())
+    with push_lock.hold(cluster, left_out, is_plan=is_plan) as lock:
+        return _check_and_uninstall(arguments, cluster, None if is_plan else lock)
+
+
+def _check_and_uninstall(
+    arguments: argparse.Namespace, cluster: RemoteCluster, lock: PushLock | None
+) -> int:
+    """Without the cluster's lock, it only says what it would do."""
+    from nodeagent.operations.remote import node_state, uninstall
+
     directory = cluster.directory
     states = node_state.read_required_states(cluster, arguments.without)
     nodes = {machine: state for machine, state in states.items() if state.is_installed}
@@ -53,12 +66,12 @@ def run(arguments: argparse.Namespace) -> int:
     for paragraph in uninstall.describe_uninstall(cluster, nodes):
         say(paragraph)
     uninstall.check(cluster, nodes, is_forced=arguments.force)
-    if arguments.plan or not (arguments.yes or can_ask()):
+    if lock is None:
         say(f"Nothing was changed. To do it: {_command_to_do_it(arguments)}")
         return Exit.OK if arguments.plan else Exit.BLOCKED
     question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
     confirm(question, is_confirmed=arguments.yes)
-    _uninstall(cluster, nodes, is_forced=arguments.force)
+    _uninstall(cluster, nodes, lock, is_forced=arguments.force)
     return Exit.OK
 
 
@@ -72,7 +85,7 @@ def _command_to_do_it(arguments: argparse.Namespace) -> str:
 
 
 def _uninstall(
-    cluster: RemoteCluster, nodes: Mapping[Target, NodeState], *, is_forced: bool
+    cluster: RemoteCluster, nodes: Mapping[Target, NodeState], lock: PushLock, *, is_forced: bool
 ) -> None:
     from nodeagent.machine.adapters.pki import LocalPki
     from nodeagent.operations.adoption.over_ssh import Adopter
@@ -83,7 +96,7 @@ def _uninstall(
 
     def remove_node(machine: Target) -> None:
         pusher = make_pusher(open_cluster(directory.path, cluster.client))  # with the shorter list
-        remove.remove_machine(pusher, remove.RemoveRequest(machine.name, is_forced=is_forced))
+        remove.remove_machine(pusher, remove.RemoveRequest(machine.name, is_forced=is_forced), lock)
 
     def undo_adoption(adopted: Sequence[Target]) -> None:
         adopter = Adopter(make_bootstrap(directory.path), directory.cluster_name(), say)

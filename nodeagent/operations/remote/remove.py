@@ -167,9 +167,11 @@ class _Removal:
 
     def carry_out(self, rollout: Rollout | None) -> None:
         cluster = self.cluster
+        if not self.request.is_destroyed:
+            # It refuses here if it would refuse later, and a fresh clone learns its cluster's keys.
+            server = self.pusher.running_servers(self.states)[0]
+            save_keys(cluster, list(dict.fromkeys([server, self.machine])), self.pusher.pki)
         if rollout is not None:  # first, or the others would wait for a majority of the old number
-            if not self.request.is_destroyed:  # it refuses here if it would refuse later
-                save_keys(cluster, [self.machine], self.pusher.pki)
             self.pusher.carry_out(rollout, self.lock)
         if not self.request.is_destroyed:
             try:

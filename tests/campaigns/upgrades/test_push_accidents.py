@@ -156,6 +156,7 @@ def test_a_push_beside_another_one_is_refused(site: Site) -> None:
     site.restart_worker_with(17)
     with site.push_that_has_drained() as first:
         assert "when it has ended, run this again" in site.refused("nodeagent push clone")
+        assert "another command is changing" in site.refused("nodeagent uninstall clone --yes")
     assert first.result().endswith("exit 0")
     assert "shutdown-timeout: 17 -> (default)" in site.refused("nodeagent push clone")
     site.commit()
