@@ -8,12 +8,15 @@ the observed state, so the next run completes one that was killed or has timed o
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
 import time
 from typing import Any
 
 from nodeagent.commands.common import exit_code, is_final, make_loop, require_root
+from nodeagent.commands.drain import make_drain_client
 from nodeagent.commands.shared_parser import add_spec_option, add_verb, seconds
+from nodeagent.errors import HostError, SpecError
 
 
 def add_to(verbs: Any) -> None:
@@ -54,14 +57,18 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.converge import pause
     from nodeagent.operations.leave import leave_cluster
 
+    attempt = str(time.time_ns())
     step = leave_cluster.leave_step(
         without_quorum=arguments.without_quorum,
         is_forced=arguments.force,
-        attempt=str(time.time_ns()),
+        attempt=attempt,
     )
     loop = make_loop(arguments, status.ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:
         print(last_cycle.message)
+    if last_cycle.is_blocked:
+        with contextlib.suppress(HostError, SpecError):  # either may be why it is blocked
+            make_drain_client().cancel_if_stopped(attempt)
     return exit_code(last_cycle)

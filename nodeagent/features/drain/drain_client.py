@@ -77,6 +77,12 @@ class DrainClient:
     def cancel_request(self) -> None:
         self.host.consul.transact(Op("delete", self._keys.drain_request(self.node)))
 
+    def cancel_if_stopped(self, request_id: str) -> None:
+        """Delete a request that the servers have refused; others would take it for a drain."""
+        status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
+        if status is not None and (status.id, status.state) == (request_id, "stopped"):
+            self.cancel_request()
+
     def wait_for_drain(self, request: DrainRequest, report_progress: ReportProgress) -> DrainStatus:
         """Wait for the drain, and return its last status.
 

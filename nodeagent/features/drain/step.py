@@ -5,6 +5,8 @@ to the node, and `service_selection.py` what happens to a service. `rebalance.py
 other times. All progress is kept in the node's labels and in Consul, so another server can
 continue.
 
+`steps/disruption/` may object to a drain, and `storage_records.py` publishes what it needs.
+
 A node that requested a drain at its shutdown cancels the request once it has booted again.
 """
 
@@ -63,6 +65,9 @@ class DrainState:
     attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
     now: float = 0.0  # in s since 1970
     boot_id: str = ""
+
+    def own_value(self, key: str) -> str:
+        return self.own_entries.get(key, ABSENT).value
 
 
 def observe(spec: NodeSpec, host: Host) -> DrainState:
@@ -133,10 +138,8 @@ def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
 
 def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
     """Say that this node is drained, if it stays so until somebody ends that."""
-    request = DrainRequest.parse(
-        state.own_entries.get(keys.drain_request(state.node), ABSENT).value
-    )
-    status = DrainStatus.parse(state.own_entries.get(keys.drain_status(state.node), ABSENT).value)
+    request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
+    status = DrainStatus.parse(state.own_value(keys.drain_status(state.node)))
     if request is None or request.reason in drain_records.SHUTDOWN_REASONS:
         return ""
     is_drained = status is not None and status.id == request.id and status.state != "stopped"
@@ -209,9 +212,7 @@ def _update_records(
 
 def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change]:
     """Delete the request that this node made at its shutdown, and its marker file."""
-    request = DrainRequest.parse(
-        state.own_entries.get(keys.drain_request(state.node), ABSENT).value
-    )
+    request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
     if request is not None and request.reason in drain_records.SHUTDOWN_REASONS:
         reason = "report to the servers that this node is up again"
         yield DeleteKeys((keys.drain_request(state.node),), reason)

@@ -21,7 +21,7 @@ from nodeagent.steps.swarm import swarm_nodes
 
 #: What is to happen to a node. `demote` makes a server a worker, whose tasks keep running.
 Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]
-ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
+_ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
 _ENDS_VOTES: tuple[Disruption, ...] = ("demote", "leave")
 MIN_REDUNDANT_SERVERS = 3  # with fewer, every restart loses the quorum, so waiting does not help
 FORCE_ADVICE = "To go on regardless, add --force."
@@ -104,7 +104,7 @@ def objection(
             problem = _problem_during_restart(node, kind, voters, view.servers)
         if problem:
             return Objection("quorum-at-risk", problem)
-    if is_forced or disruption not in ENDS_TASKS:
+    if is_forced or disruption not in _ENDS_TASKS:
         return None
     return data_objection([each for each in view.local_data if each.node == node])
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from nodeagent import paths
-from nodeagent.errors import HostError, NoAnswer
+from nodeagent.errors import HostError
 from nodeagent.machine import records
 from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, EngineInfo, Entries, SwarmNode
@@ -75,7 +75,7 @@ def swarm_local_data(
 def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objection | None:
     """Return why this must not happen to this node now; None if it may. Raises HostError."""
     view = ClusterView() if disruption == "restart-consul" else own_swarm_view(spec, host)
-    view = replace(view, consul_servers=_consul_servers(host), servers=spec.servers)
+    view = replace(view, consul_servers=_consul_servers(spec, host), servers=spec.servers)
     return answer.objection(view, host.network.hostname(), disruption)
 
 
@@ -110,14 +110,16 @@ def _running_engine(host: Host) -> EngineInfo | None:
         return None
     try:
         return host.engine.info()
-    except NoAnswer:
+    except HostError:
         return None
 
 
-def _consul_servers(host: Host) -> Voters:
+def _consul_servers(spec: NodeSpec, host: Host) -> Voters:
     with contextlib.suppress(HostError):
         agent = host.consul.self()
-        if agent is not None and agent.server and host.consul.leader():
+        has_leader = agent is not None and agent.server and host.consul.leader()
+        # A Consul whose ACL system has not started serves nobody, although it has a leader.
+        if has_leader and (not spec.is_secured or host.consul.knows_token() is not None):
             alive = {member.name for member in host.consul.members() if member.alive}
             return {name: name in alive for name in host.consul.voters().values()}
     return {}

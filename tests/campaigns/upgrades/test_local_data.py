@@ -88,6 +88,9 @@ def test_a_command_stops_before_its_first_change(pair: list[Machine], verb: str)
     assert refused.returncode == Exit.BLOCKED
     assert "--constraint-add node.hostname==worker1 shop_db" in " ".join(refused.stdout.split())
     assert "keep new tasks off" not in server.journal("nodeagent")
+    assert "worker1/drain" not in server.sh(
+        "nodeagent consul kv get -keys nodeagent/demo/nodes/worker1/"
+    )
     assert_has_its_data(server, worker)
 
 

@@ -14,6 +14,7 @@ from nodeagent.converge.cycle import run_cycle
 from nodeagent.converge.plan import Step, change
 from nodeagent.operations.leave import leave_cluster
 from nodeagent.steps.disruption.guard import guarded
+from nodeagent.steps.disruption.observe import own_objection
 from nodeagent.steps.records.update_records import FORCED_SUFFIX
 from tests.unit.clusters.native import converge, cycle, ready_cluster, run_until_idle
 from tests.unit.clusters.shop import START_FIRST, Shop, template
@@ -139,6 +140,26 @@ def test_consul_is_restarted_only_once_the_third_server_is_back() -> None:
     third.boot()
     converge(world)
     assert "postponed" not in cycle(server).message
+
+
+def test_a_consul_that_serves_nobody_is_restarted_although_a_server_is_down(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = ready_cluster()
+    server = world.machines["server11"]
+    world.machines["server13"].lose_power()
+    assert own_objection(server.spec, server.host, "restart-consul") is not None
+    monkeypatch.setattr(server.consul, "knows_token", lambda: None)  # as in legacy ACL mode
+    assert own_objection(server.spec, server.host, "restart-consul") is None
+
+
+def test_a_new_join_is_written_without_a_restart_of_consul() -> None:
+    server = ready_cluster().machines["server11"]
+    invocation = server.systemd.unit(paths.CONSUL_UNIT).invocation
+    server.spec = replace(server.spec, join=(*server.spec.join, "10.10.0.14"))
+    assert cycle(server).is_ready
+    assert "10.10.0.14" in server.files.texts[paths.CONSUL_CONFIG]
+    assert server.systemd.unit(paths.CONSUL_UNIT).invocation == invocation
 
 
 def test_updates_pass_over_a_node_with_data_until_they_are_forced() -> None:
