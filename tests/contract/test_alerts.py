@@ -43,6 +43,9 @@ CAUSES = [
     pytest.param(None, {}, id="healthy"),
     pytest.param("NodeDown", {"up{}": "0x200", AGENTS_FILE: "_"}, id="a node is off"),
     pytest.param("NodeNotReady", agents_series("waiting"), id="a node waits"),
+    pytest.param(
+        "RestartPostponed", {'nodeagent_postponed{step="updates"}': "1x200"}, id="it waits"
+    ),
     pytest.param("AgentSilent", {AGENTS_FILE: "0x200"}, id="an agent has stopped"),
     pytest.param("AgentSilent", {AGENTS_FILE: "_"}, id="an agent has never written"),
     pytest.param("NodeCertificateExpires", agents_series(days_valid=6), id="no renewal"),

@@ -36,6 +36,7 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
                 f"if its data may be lost, give it the label {DISPOSABLE_LABEL}=true",
             ),
             fix=tuple(f"{each}  # on a server" for each in (pinning.commands if pinning else ())),
+            service=service,
             is_elsewhere=True,
             is_persistent=True,
             is_fix_complete=True,

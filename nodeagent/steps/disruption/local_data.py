@@ -82,9 +82,13 @@ def find(
     """Return an entry for each node and service whose task there could start on another node."""
     nodes_by_id = {node.id: node for node in nodes}
     task_nodes: dict[str, list[SwarmNode]] = {}  # by the service's id
+    started = set()  # services' ids and nodes' names; a task that is only assigned has no data yet
     for task in tasks:
-        if task.is_wanted and task.node_id in nodes_by_id:
-            task_nodes.setdefault(task.service_id, []).append(nodes_by_id[task.node_id])
+        node = nodes_by_id.get(task.node_id)
+        if task.is_wanted and node is not None:
+            task_nodes.setdefault(task.service_id, []).append(node)
+            if task.state in ("starting", "running"):
+                started.add((task.service_id, node.name))
     found = []
     for service in sorted(services, key=lambda service: service.name):
         if not may_leave_data(service, nodes):
@@ -98,7 +102,8 @@ def find(
         hostnames = tuple(sorted(attributes(node)["node.hostname"] for node in own_nodes))
         for name in sorted(tasks_by_name):
             shared = shared_by_node.get(name, NOTHING_SHARED)
-            if with_room - {name} and local_mounts(service, shared):
+            could_move = (service.id, name) in started and with_room - {name}
+            if could_move and local_mounts(service, shared):
                 found.append(LocalData(service.name, name, hostnames))
     return tuple(found)
 

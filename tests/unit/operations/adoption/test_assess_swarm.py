@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -97,7 +98,7 @@ def test_a_worker_is_either_reached_or_named_as_left_out(state: str, is_member: 
         "10.0.0.2": replace(FOUND, name="daisy", node_id="2", nodes=()),
     }
     installer = SimpleNamespace(in_parallel=lambda _, targets: [answers[t.ssh] for t in targets])
-    ssh: Any = SimpleNamespace(installer=installer)
+    ssh: Any = SimpleNamespace(installer=installer, shell=Mock())
     adopter = Adopter(ssh, "demo", print)
     found = adopter.survey([Target("alder", "10.0.0.1", "10.0.0.1", "server")])
     assert ("daisy" in [member.name for member in found.members]) == is_member

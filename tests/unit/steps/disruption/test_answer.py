@@ -38,11 +38,13 @@ def volume(driver: str = "local", **options: str) -> dict[str, object]:
     return {**VOLUME, "VolumeOptions": {"DriverConfig": {"Name": driver, "Options": options}}}
 
 
-def find(mount: object, on: str = "1", placement: object = None, **spec: Any) -> list[LocalData]:
+def find(
+    mount: object, on: str = "1", placement: object = None, state: str = "running", **spec: Any
+) -> list[LocalData]:
     """Judge the service `db`, which has a task on each node whose id is in `on`."""
     template = {"ContainerSpec": {"Mounts": [mount]}, "Placement": placement}
     spec = {"Name": "db", "Mode": {"Replicated": {}}, "TaskTemplate": template, **spec}
-    tasks = [SwarmTask("db", 1, node_id, "running", is_wanted=True) for node_id in on]
+    tasks = [SwarmTask("db", 1, node_id, state, is_wanted=True) for node_id in on]
     tasks.append(SwarmTask("db", 1, "2", "shutdown", is_wanted=False))
     return list(local_data.find([SwarmService("db", 1, spec)], tasks, NODES, {"a": SHARED}))
 
@@ -87,6 +89,8 @@ def test_only_the_owners_data_on_one_node_counts(mount: object, is_local: bool) 
             "",
             id="all-its-nodes-are-full",
         ),
+        pytest.param({"state": "starting"}, "a", id="not-healthy-yet"),
+        pytest.param({"state": "ready"}, "", id="only-assigned-after-a-failure"),
         pytest.param({"Mode": {"Global": {}}}, "", id="global"),
         pytest.param(DISPOSABLE, "", id="disposable"),
     ],
