@@ -184,6 +184,16 @@ def test_updates_pass_over_a_node_with_data_until_they_are_forced() -> None:
     assert worker.updater.installed
 
 
+def test_a_node_that_gets_data_before_its_drain_gives_the_update_slot_back() -> None:
+    world = updates.updated_cluster()
+    updates.make_due(world, updates.ENGINE)
+    assert any(updates.slot(world).node == "worker21" for _ in updates.rounds(world))
+    create_db(world, "worker21")
+    for _ in updates.rounds(world):
+        assert "worker21" not in updates.drained(world)
+    assert world.machines["worker22"].updater.installed
+
+
 @pytest.mark.parametrize("kind", ["restart", "reboot", "drain"])
 def test_a_new_step_is_held_back_without_asking_itself(kind: str) -> None:
     world = ready_cluster()
