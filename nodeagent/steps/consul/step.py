@@ -31,6 +31,7 @@ from nodeagent.converge.changes import (
     RestartUnit,
     RunContainer,
     StartContainer,
+    StopUnit,
     UnpackProgram,
     UseArchiveOrPull,
     WriteFile,
@@ -366,11 +367,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     if prerequisite:
         return prerequisite
     if state.config != config:
-        validation = _validate_new_config(state, config)
-        if validation:
-            return validation
-        write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
-        return change(write) if state.needs_no_join else change(*_mark_for_restart(state), write)
+        return _validate_new_config(state, config) or _replace_config(state, config)
     metadata_plan = metadata_access.update_drop_in(spec, state.metadata)
     if metadata_plan:
         return metadata_plan
@@ -382,6 +379,23 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
         unit = dataclasses.replace(unit, active="inactive")
     start = ensure_unit_and_image.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
     return start or _update_downgrade_drop_in(spec, state) or _await_answer_and_reload(spec, state)
+
+
+def _replace_config(state: ConsulState, config: str) -> Plan:
+    """Write the configuration, so that no Consul goes on running with the old one.
+
+    A Consul that does not answer may be in a crash loop. Then systemd can start it between the
+    observation and the write, and no marker names that invocation. Consul 1.8 reads its files twice
+    as it starts, so it can even report the new address and connect from the old one.
+    """
+    write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
+    if state.needs_no_join:
+        return change(write)
+    changes = [*_mark_for_restart(state), write]
+    if state.agent is None and state.config is not None and state.unit.exists:
+        reason = "it may have started with the old configuration"
+        changes.append(StopUnit(paths.CONSUL_UNIT, reason))
+    return change(*changes)
 
 
 def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None:

@@ -347,6 +347,12 @@ RECORD_SOURCE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
             id="config-changed-while-running",
         ),
         pytest.param(
+            BINARY, replace(STOPPED, config="{}", unit=replace(UNIT, active="activating")),
+            ["do write /var/lib/nodeagent/consul/config/consul.json",
+             "do stop nodeagent-consul.service: it may have started with the old configuration"],
+            id="config-changed-while-systemd-restarts-it",
+        ),
+        pytest.param(
             BINARY, replace(HAS, invocation_to_restart="run-1"),
             ["do restart nodeagent-consul.service: its program or configuration changed"],
             id="killed-before-restart",
